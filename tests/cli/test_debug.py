@@ -25,7 +25,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 MARKER = "TOPSECRET"
 
-DURATION = r"\([\d.]+ ms\)"
+DURATION = r"\([\d.]+ms\)"
 
 
 @pytest.fixture

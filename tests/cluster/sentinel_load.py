@@ -79,7 +79,7 @@ class Replicated:
         happen()
         for kind in (Acknowledged, Done):
             loads.wait_for_events(self.log, kind, loads.events_in(self.log, kind) + 100)
-        self.tell(f"sentinel, {what}: jobs flow {time.monotonic() - began:.0f} s later")
+        self.tell(f"sentinel, {what}: jobs flow {time.monotonic() - began:.0f}s later")
 
 
 @contextlib.contextmanager

@@ -116,7 +116,7 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
         witness = next(pod for pod in PODS if pod != former)
         fault(former, witness)
         client.wait_flowing(time.time())
-        tell(f"plain client, {fault.__name__} the master: {client.longest_pause(began):.1f} s")
+        tell(f"plain client, {fault.__name__} the master: {client.longest_pause(began):.1f}s")
         assert master(deployed, witness) != former
         assert not client.lost(master(deployed, witness))
         if fault is delete:  # it has handed over
@@ -151,7 +151,7 @@ def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     client.start(SECRET, nodeSelector={places.POOL: places.STEADY})
 
     gap = crash(machine, client, nodes[lone])
-    tell(f"the seed's client, the master's node crashes: longest gap {gap:.1f} s")
+    tell(f"the seed's client, the master's node crashes: longest gap {gap:.1f}s")
     assert not client.lost(master(deployed, witness))
 
     seen = follow_advice(deployed, machine, lone, nodes[lone])
@@ -185,7 +185,7 @@ def test_each_node_crashes_in_turn(cluster, machine, namespace, tmp_path, tell):
         role = "master" if master(deployed) == pod else "replica"
         gap = crash(machine, client, node)
         missing = client.lost(master(deployed, next(one for one in PODS if one != pod)))
-        tell(f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f} s")
+        tell(f"the seed's client, {node} ({role}) crashes: {len(missing)} lost, gap {gap:.1f}s")
         assert not missing
         machine.bring_back(node)
         cluster.wait_ready(namespace, pod)
@@ -209,7 +209,7 @@ def test_a_drained_node_hands_over(cluster, namespace, tmp_path, tell):
         client.wait_flowing(time.time())
     finally:
         cluster.kubectl("uncordon", nodes[pod])
-    tell(f"the seed's client, a drain: writes waited {client.longest_pause(began):.1f} s")
+    tell(f"the seed's client, a drain: writes waited {client.longest_pause(began):.1f}s")
     successor = master(deployed, next(one for one in PODS if one != pod))
     assert successor != pod
     assert not client.events("refused")
@@ -247,7 +247,7 @@ def test_argo_cd_changes_the_proxies(cluster, tmp_path, tell):
             began = time.time()
             kept.change(f"{lines}proxy: {{everyNode: {key}}}\n")
             client.wait_flowing(time.time())
-            tell(f"Argo CD, to a {kind}: writes waited {client.longest_pause(began):.1f} s")
+            tell(f"Argo CD, to a {kind}: writes waited {client.longest_pause(began):.1f}s")
             left = kept.kubectl("get", "daemonsets,deployments", "--output=name")
             assert left.split() == [f"{kind}.apps/redis-proxy"]
         assert not client.events("refused")
@@ -262,7 +262,7 @@ def change(deployed, client, tell, what, **keys):
     done = applying.run("--yes", wait="600")
     assert done.returncode == 0, done.stdout + done.stderr
     client.wait_flowing(time.time())
-    tell(f"the seed's client, {what}: writes waited {client.longest_pause(began):.1f} s")
+    tell(f"the seed's client, {what}: writes waited {client.longest_pause(began):.1f}s")
     assert not [at for at in client.events("refused").values() if at > began]
     assert not client.lost(master(deployed))
 

@@ -115,7 +115,7 @@ def test_reports_exceeded_startup_timeout(cluster, tmp_path):
         answer = doctor(found)
         told = answer.find("probe.startup")
         assert told["severity"] == "critical"
-        assert "max(60 s, 8 x maxmemory" in told["seen"]
+        assert "max(60s, 8 x maxmemory" in told["seen"]
         assert "pod.crash" not in answer.ids
 
 

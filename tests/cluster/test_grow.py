@@ -45,7 +45,7 @@ def test_volume_grows_under_load_without_a_restart(growing, capsys):
         growing.settle()
         writer.writes(50)
     with capsys.disabled():
-        print(f"\ngrown in {told['seconds']} s, {writer.last} writes acknowledged")  # noqa: T201
+        print(f"\ngrown in {told['seconds']}s, {writer.last} writes acknowledged")  # noqa: T201
     assert told["podRanOn"]
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
     assert (growing.pod(), growing.run_id()) == (pod, run_id)

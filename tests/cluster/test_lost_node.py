@@ -61,7 +61,7 @@ def test_plain_client_resumes_within_two_minutes_without_loss(
         machine.crash(node)
         client.wait_flowing(time.time(), seconds=2 * GOAL_SECONDS)
     gap, missing = client.longest_gap(began), client.lost(POD)
-    tell(f"one server, its node crashes, nobody acts: gap {gap:.0f} s, {len(missing)} jobs lost")
+    tell(f"one server, its node crashes, nobody acts: gap {gap:.0f}s, {len(missing)} jobs lost")
     assert node_of(deployed) != node
     assert gap < GOAL_SECONDS
     assert not missing
@@ -90,8 +90,8 @@ def test_a_node_that_is_cut_off_loses_the_jobs_of_its_own_clients(
     added, missing = beside.events("added"), beside.lost(POD)
     meanwhile = sum(began < at < healed for at in added.values())
     tell(
-        f"one server, its node is cut off for {healed - began:.0f} s: a client elsewhere waited "
-        f"{outside.longest_gap(began):.0f} s and lost {len(outside.lost(POD))} jobs; one on that "
+        f"one server, its node is cut off for {healed - began:.0f}s: a client elsewhere waited "
+        f"{outside.longest_gap(began):.0f}s and lost {len(outside.lost(POD))} jobs; one on that "
         f"node added {meanwhile} meanwhile and lost {len(missing)}"
     )
     assert missing, "two servers acknowledged jobs"
@@ -148,4 +148,4 @@ def test_the_archiver_leaves_a_lost_node(cluster, machine, bucket, namespace, tm
     machine.crash(node)
     wait_until(lambda: not accepts_writes(), "maxLoss to apply", seconds=60, every=1)
     wait_until(accepts_writes, "another archiver", seconds=GOAL_SECONDS, every=1)
-    tell(f"maxLoss, the archiver's node crashes: writes resume after {time.time() - began:.0f} s")
+    tell(f"maxLoss, the archiver's node crashes: writes resume after {time.time() - began:.0f}s")

@@ -180,7 +180,7 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, tell):
             if "--abort" in words:  # which leaves a copy there
                 assert applying.redis("replicaof", "no", "one") == "OK"
                 assert applying.redis("flushall") == "OK"
-    tell(f"migrate, hand-written set: no add for {longest_wait(log):.2f} s at the most")
+    tell(f"migrate, hand-written set: no add for {longest_wait(log):.2f}s at the most")
     assert len(applying.get("services")["items"]) == 4
     assert hand_written.migrate("--confirm")["done"]
     assert "leads to pod/redis-0 itself" in hand_written.run("--confirm").stderr
@@ -243,7 +243,7 @@ def test_clients_are_redirected_to_a_sentinel_deployment(applying, tmp_path, tel
         more(log)
     assert (told["copies"], told["replicas"], told["left_behind"]) == (False, 2, 0)
     assert moving.migrate("--confirm")["done"]
-    tell(f"migrate, to three servers: no add for {longest_wait(log):.2f} s")
+    tell(f"migrate, to three servers: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough
@@ -257,7 +257,7 @@ def test_the_default_of_valkey_helm_is_taken_over(applying, tmp_path, tell):
         told = moving.migrate("--forward")
         more(log)
     assert any("Helm release queue" in one for one in told["warnings"])
-    tell(f"migrate, valkey-helm: no add for {longest_wait(log):.2f} s")
+    tell(f"migrate, valkey-helm: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough
@@ -292,7 +292,7 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
     with moving.under_load(tmp_path) as log:
         moving.migrate("--forward")
         more(log)
-    tell(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f} s")
+    tell(f"migrate, bitnami with TLS: no add for {longest_wait(log):.2f}s")
 
 
 @pytest.mark.thorough

@@ -46,12 +46,12 @@ def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, names
     applying.spec(profile="plain", pod={"lostNodeSeconds": 5}, proxy={"everyNode": True})
     blocked = applying.run("--yes", wait="6")
     assert blocked.returncode
-    for words in (" s    daemonset/", "after 6 s", "no node can take", "remove proxy.everyNode"):
+    for words in (" s    daemonset/", "after 6s", "no node can take", "remove proxy.everyNode"):
         assert words in blocked.stderr
 
     verified = deployed.verify("--read-only")
     assert verified.verdict("cluster.service") == "pass"
-    assert "after 300 s; the spec says 5 s" in verified.checks["cluster.lost_node"]["seen"]
+    assert "after 300s; the spec says 5s" in verified.checks["cluster.lost_node"]["seen"]
     for verb in ("doctor", "restore"):
         advised = deployed.sturdis(verb)
         assert "profile: full and archive.store" in advised.stdout + advised.stderr

@@ -197,4 +197,4 @@ def test_it_is_taken_over_or_refused_with_advice_that_works(case, cluster, names
         pods = {event["involvedObject"]["uid"] for event in events["items"]}
         assert len(pods - takeover.old_pods) == 1
         gap = client.longest_gap(began)
-        tell(f"takeover of {case}: {len(takeover.refusals)} refusals, longest gap {gap:.0f} s")
+        tell(f"takeover of {case}: {len(takeover.refusals)} refusals, longest gap {gap:.0f}s")

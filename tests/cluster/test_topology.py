@@ -64,7 +64,7 @@ def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
         recent = times[int(since[0]) :]
         longest = max(later - sooner for sooner, later in itertools.pairwise(recent))
         took = time.monotonic() - since[1]
-        tell(f"topology, {what}: {took:.0f} s, writes waited {longest / 1000:.1f} s at most")
+        tell(f"topology, {what}: {took:.0f}s, writes waited {longest / 1000:.1f}s at most")
         since[:] = len(times) - 1, time.monotonic()
 
     return flows

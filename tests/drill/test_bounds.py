@@ -32,7 +32,7 @@ def test_bounds_match_known_values(seen, trials, bound):
 
 def test_zero_in_1000_bounds_the_rate_below_3_in_1000():
     assert tables.upper_bound(0, 1000) < 0.003
-    assert tables.percent(tables.upper_bound(0, 1000)) == "0.30 %"
+    assert tables.percent(tables.upper_bound(0, 1000)) == "0.30%"
 
 
 @pytest.mark.slow

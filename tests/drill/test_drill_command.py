@@ -102,7 +102,7 @@ def test_injects_no_fault_without_a_steady_state(tmp_path):
     text = QUICK.replace("load: null\n", never)
     ran = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
     assert ran.returncode == 3, ran.stdout + ran.stderr
-    assert "no steady state within 0.1 s: " in ran.stdout
+    assert "no steady state within 0.1s: " in ran.stdout
     (folder,) = runs()
     parts = [one.part for one in load_log.read(folder) if isinstance(one, Phase)]
     assert parts == [PhaseName.STEADY]
@@ -114,7 +114,7 @@ def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     text = QUICK.replace("load: null\n", rare)
     ran = drill("run", written(tmp_path, text), *SHORT)
     assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "of 1000 adds were acknowledged within 1 s after fault 1 was undone" in ran.stdout
+    assert "of 1000 adds were acknowledged within 1s after fault 1 was undone" in ran.stdout
 
 
 def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:

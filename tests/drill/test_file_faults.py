@@ -115,7 +115,7 @@ def test_counts_undamaged_units_lost_to_truncation():
         ("data.corrupt", "", True),
         ("data.not_writable", "no space is left", False),
         ("drill.not_served", "Bad file format reading the append only file a: make a", True),
-        ("drill.not_served", "not within 30 s", False),
+        ("drill.not_served", "not within 30s", False),
     ],
 )
 def test_only_errors_about_damage_count_as_reported(code, why, speaks):

@@ -181,9 +181,9 @@ def test_record_lists_lost_jobs_and_notes_truncation():
     told = ledger.account(left.events, left.survey)
     shown = report.outcome_lines(dataclasses.replace(judged(told), account=told, timing=SHORT))
     assert "acknowledged  0 processed, 12 LOST" in shown
-    lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497 ms before kill 1"
+    lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
     assert f"LOST          {lost}" in shown
     assert "LOST          and 2 more" in shown
-    assert any("lock 2000 ms, stalled interval 1000 ms (shortened)" in line for line in shown)
+    assert any("lock 2000ms, stalled interval 1000ms (shortened)" in line for line in shown)
     (reason, *_more) = judged(told).reasons
     assert reason.startswith("12 acknowledged jobs LOST before kill 1")

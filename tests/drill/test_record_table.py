@@ -26,7 +26,7 @@ def test_the_batches_of_a_drill_are_one_row():
     seen = dict(zip(cells(head), cells(row), strict=True))
     assert set(cells(line)) == {"---"}
     assert (seen["rounds"], seen["acknowledged"], seen["LOST"]) == ("1,000", "20,000", "0")
-    assert seen["95 % bound"] == "0.30 %"
+    assert seen["95% bound"] == "0.30%"
     assert seen["verdicts"] == "20 pass"
 
 
@@ -37,8 +37,8 @@ def test_lossy_round_widens_the_bound_and_excused_loss_is_shown():
     )  # fmt: skip
     head, _line, row = tables.summary_rows([KILLS, bad], tables.RECORD_COLUMNS)
     seen = dict(zip(cells(head), cells(row), strict=True))
-    assert (seen["LOST"], seen["excused"], seen["oldest"]) == ("3", "2", "1.20 s")
-    assert seen["95 % bound"] == "4.66 %"
+    assert (seen["LOST"], seen["excused"], seen["oldest"]) == ("3", "2", "1.20s")
+    assert seen["95% bound"] == "4.66%"
     assert seen["duplicates"] == "7"
     assert seen["verdicts"] == "1 pass, 1 fail"
 
@@ -125,6 +125,6 @@ def test_downtime_is_the_maximum_or_unknown():
     short = msgspec.structs.replace(KILLS, drill="failover", figures={"downtime": 3.44})
     long = msgspec.structs.replace(short, server="valkey 9.1.2", figures={"downtime": 6.0})
     assert tables.summary_rows([short, long, KILLS], ("servers", "downtime"))[2:] == [
-        "| failover | redis-7.0, valkey-9.1 | 6.0 s |",
+        "| failover | redis-7.0, valkey-9.1 | 6.0s |",
         "| kill-9 | redis-7.0 | unknown |",
     ]

@@ -139,8 +139,8 @@ def test_the_curve_has_a_point_for_each_step():
 
 def test_each_phase_is_shaded_and_named():
     page = report_html.page(one_lost_one_doubled())
-    assert "<title>steady: 90 ms</title>" in page
-    assert "<title>fault 1: 10 ms</title>" in page
+    assert "<title>steady: 90ms</title>" in page
+    assert "<title>fault 1: 10ms</title>" in page
 
 
 def test_text_report_has_the_same_results_and_a_rerun_command():

@@ -101,6 +101,6 @@ def test_page_fits_any_screen(page, tmp_path, width, dark):
     assert told["dark"] is dark
     assert (told["scripts"], told["fetched"]) == (1, 0)  # the script that looks
     assert told["wide"] <= told["seen"] == width
-    assert {"fault 1", "fault 3", "0 s", "added/s", "settle"} <= set(told["texts"])
+    assert {"fault 1", "fault 3", "0s", "added/s", "settle"} <= set(told["texts"])
     assert told["smallest"] >= 8
     assert (told["outside"], told["covered"], told["pale"]) == ([], [], [])

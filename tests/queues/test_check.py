@@ -249,8 +249,8 @@ def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
             add(link, f"repeat:{name}:{due}", "delayed", rjk=name, timestamp=1)
     add(link, f"repeat:removed:{soon}", "delayed", rjk="removed")
     assert {one.kind: one.examples for one in check.check(link, QUICK).problems} == {
-        Kind.SCHEDULER_DEAD: ("dead: sync (every 1 s)",),
-        Kind.SCHEDULER_OVERDUE: ("late: sync (every 5 s)",),
+        Kind.SCHEDULER_DEAD: ("dead: sync (every 1s)",),
+        Kind.SCHEDULER_OVERDUE: ("late: sync (every 5s)",),
         Kind.SCHEDULER_DUPLICATE: (
             "v-1790000000001: sync (0 3 * * *)",
             "v-1790000000002: sync (0 3 * * *)",

@@ -143,7 +143,7 @@ def error_code(answer: subprocess.CompletedProcess[str]) -> str:
     before = ("warning: ", "sturdis: loading", "server   ")
     lines = answer.stderr.splitlines()
     head, *rest = (line for line in lines if not line.startswith(before))
-    assert any(line.startswith("why: ") for line in rest), answer.stderr
-    assert any(line.startswith("do:  ") for line in rest), answer.stderr
+    assert any(line.startswith("  Reason: ") for line in rest), answer.stderr
+    assert any(line.startswith("  Fix:") for line in rest), answer.stderr
     assert "Traceback" not in answer.stderr
     return head.removeprefix("error[").split("]")[0]

@@ -44,7 +44,7 @@ def wait_until(
         if holds():
             return
         now = time.monotonic()
-        assert now < deadline, f"not within {seconds:.0f} s: {what}"
+        assert now < deadline, f"not within {seconds:.0f}s: {what}"
         # A busy machine is not kept busy by questions: a costly one is asked less often.
         time.sleep(max(pause, min(2 * (now - asked), LONGEST_REST_SECONDS)))
         if every is None:

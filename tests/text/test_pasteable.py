@@ -6,9 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sturdis.cli.shared.findings import wrapped
 from sturdis.model.commands import PLAIN
-from sturdis.text.pasteable import as_text, commands_last, split_commands
+from sturdis.text.pasteable import as_text, commands_last, split_commands, wrapped
 
 pytestmark = pytest.mark.pure
 

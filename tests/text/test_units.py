@@ -113,7 +113,7 @@ def test_the_schema_pattern_and_the_parser_agree(text):
 
 @given(st.integers(min_value=0, max_value=2**62))
 def test_the_human_form_is_within_a_tenth_of_its_unit(count):
-    shown = units.human_bytes(count)
+    shown = units.rounded_quantity(count)
     unit = re.sub(r"[\d.]", "", shown)
     step = {"B": 1, "Ki": 2**10, "Mi": 2**20, "Gi": 2**30, "Ti": 2**40, "Pi": 2**50}[unit]
     assert abs(float(shown.removesuffix(unit)) * step - count) <= 0.05 * step + 1
@@ -123,18 +123,18 @@ def test_the_human_form_is_within_a_tenth_of_its_unit(count):
     ("count", "shown"), [(0, "0B"), (1023, "1023B"), (1024, "1Ki"), (1536, "1.5Ki"), (2**30, "1Gi")]
 )
 def test_the_human_form_takes_the_largest_unit_that_fits(count, shown):
-    assert units.human_bytes(count) == shown
+    assert units.rounded_quantity(count) == shown
 
 
 @pytest.mark.parametrize(
     ("seconds", "told"),
     [
-        (-1, "0 s"),
-        (59, "59 s"),
-        (119, "119 s"),
-        (130, "2 min"),
-        (7100, "118 min"),
-        (9000, "2.5 h"),
+        (-1, "0s"),
+        (59, "59s"),
+        (119, "119s"),
+        (130, "2m"),
+        (7100, "118m"),
+        (9000, "2.5h"),
         (900_000, "10 days"),
     ],
 )

@@ -79,6 +79,18 @@ def hold_interrupts(*, held: bool) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK if held else signal.SIG_UNBLOCK, {signal.SIGINT})
 
 
+def start_without_signals(thread: "threading.Thread") -> None:
+    """Start a thread that receives no signals, so that they still interrupt the main thread."""
+    if not IS_POSIX:
+        thread.start()
+        return
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        thread.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
 def wait(event: "threading.Event", seconds: float) -> bool:
     """Wait like `Event.wait`, but let signal handlers run on Windows too."""
     while not IS_POSIX and seconds > _WAIT_STEP and not event.wait(_WAIT_STEP):

@@ -7,11 +7,14 @@ import click
 
 from sturdis.cli.queues.coverage import reading_status
 from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.shared.findings import Entry, report, wrapped
+from sturdis.cli.shared.durations import Seconds
+from sturdis.cli.shared.findings import Entry, report
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, columns
-from sturdis.cli.shared.progress import Seconds, shown_meanwhile
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import columns
+from sturdis.text.pasteable import wrapped
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -63,7 +66,7 @@ def command(
 
     spec = place.spec
     request = place.anywhere(output, target, "advise")
-    with shown_meanwhile(f"measuring for {seconds:.0f} s"):
+    with spinner(f"measuring for {seconds:.0f}s"):
         advice = run.advise(
             request,
             spec,
@@ -102,14 +105,14 @@ def _text(advice: "Advice", *, verbose: bool) -> str:
 def _summary(advice: "Advice") -> str:
     load = advice.load
     summary = (
-        f"in {load.seconds:.0f} s: {load.added:.1f} jobs/s added, {load.finished:.1f} finished, in "
+        f"in {load.seconds:.0f}s: {load.added:.1f} jobs/s added, {load.finished:.1f} finished, in "
         f"{load.queues} queues; {load.commands:.0f} commands/s"
     )
     if load.mix and not load.counts_waiting:
         shares = (
             (usage.name, usage.microseconds / load.seconds / 10_000) for usage in load.mix[:3]
         )
-        top_commands = ", ".join(f"{name} {share:.1f} %" for name, share in shares)
+        top_commands = ", ".join(f"{name} {share:.1f}%" for name, share in shares)
         summary += f"\nCPU by command: {top_commands}"
     if advice.coverage.nodes > 1:
         summary += f"\n{advice.coverage.nodes_searched} masters together; each limit is that of the"

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
     current_context_option,
@@ -19,8 +20,9 @@ from sturdis.cli.shared.options import (
     typed_spec,
     yes_option,
 )
-from sturdis.cli.shared.output import Output, paint
-from sturdis.cli.shared.progress import Seconds, WaitingLine
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import WaitingLine
+from sturdis.cli.shared.terminal import is_terminal, paint
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 
 if TYPE_CHECKING:
@@ -231,7 +233,7 @@ def _text(spec: "Spec", applied: "Applied") -> str:
     notes = (network.lost_node_notice(spec), "; ".join(applied.crowded or ()), applied.first_proof)
     noted = "".join(f"\nnote     {note}" for note in notes if note)
     return (
-        f"serves   {where}, after {applied.seconds:.1f} s; "
+        f"serves   {where}, after {applied.seconds:.1f}s; "
         f"{what}{login}\nworkers  {commands.sturdis('connect')}\n           prints their connection"
         f"{noted}\nnext     {commands.sturdis('verify')}{_not_archived(applied)}"
     )
@@ -258,7 +260,7 @@ def _login(spec: "Spec", applied: "Applied") -> str:
         return ""
     from sturdis.model.render import metadata, objects
 
-    if cli_output.is_terminal(sys.stdout):
+    if is_terminal(sys.stdout):
         password = applied.secret.passwords[metadata.PASSWORD_KEY]
         if metadata.is_replicated(spec) and not metadata.has_proxy(spec):
             return f"\npassword {password}    (shown this once)"

@@ -20,10 +20,11 @@ from sturdis.cli.shared.options import (
     json_option,
     spec_option,
 )
-from sturdis.cli.shared.output import Output, columns, is_terminal, labelled, paint
-from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.output import Output, labelled
 from sturdis.cli.shared.targets import OPTION, TargetCommand
+from sturdis.cli.shared.terminal import columns, is_terminal, paint
 from sturdis.errors import SturdisError, UsageError
+from sturdis.former.screens import LiveLine
 from sturdis.model.report import Verdict, exit_status, tally
 from sturdis.text.invocation import sturdis
 
@@ -281,7 +282,7 @@ def run_text(run: "StoredRun") -> str:
 
     verdict = paint(f"{run.verdict.value:<8}", COLOURS[run.verdict])
     seconds = (run.ended - run.began) / 1000
-    facts = (*run.parts, f"seed {run.seed}", _rounds(run.rounds), f"{seconds:.1f} s")
+    facts = (*run.parts, f"seed {run.seed}", _rounds(run.rounds), f"{seconds:.1f}s")
     head = f"{verdict}{run.drill:<17} {', '.join(facts)}"
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
@@ -345,7 +346,7 @@ def _row(run: "StoredRun") -> tuple[str, ...]:
         total("acknowledged"),
         total("lost"),
         total("double_adds", "redeliveries", "replays"),
-        "-" if downtime is None else f"{downtime:.1f} s",
+        "-" if downtime is None else f"{downtime:.1f}s",
     )
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
     current_context_option,
@@ -19,8 +20,9 @@ from sturdis.cli.shared.options import (
     typed_spec,
     yes_option,
 )
-from sturdis.cli.shared.output import Output, paint
-from sturdis.cli.shared.progress import Seconds, WaitingLine
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import WaitingLine
+from sturdis.cli.shared.terminal import paint
 
 if TYPE_CHECKING:
     from sturdis.deploy.apply.plan import Step
@@ -210,7 +212,7 @@ def _text(deployment: _Deployment, grown: "Grown") -> str:
     growth = grown.growth
     if growth.is_done:
         return _plan_text(deployment, growth)
-    after = f"after {grown.seconds:.1f} s{_pod_note(deployment, grown)}"
+    after = f"after {grown.seconds:.1f}s{_pod_note(deployment, grown)}"
     lines = [f"grown    {deployment.claims_have} {growth.size}, {after}"]
     if growth.keeper and growth.helm_release:
         lines.append("next     upgrade the release, as shown above")

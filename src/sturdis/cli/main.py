@@ -12,7 +12,7 @@ import click
 
 from sturdis import errors
 from sturdis.access import debug_log, installation, system
-from sturdis.cli.shared import debug
+from sturdis.cli.shared import debug, live
 from sturdis.cli.shared.help import help_text, unknown_command
 from sturdis.cli.shared.output import Output, lost
 from sturdis.cli.shared.usage import ADDRESS
@@ -191,6 +191,7 @@ def run(arguments: list[str]) -> int:
         logger.debug("exit code %d", status)
         return status
     finally:
+        live.clear()
         debug_log.switch_off()
 
 

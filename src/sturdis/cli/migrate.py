@@ -8,6 +8,7 @@ import click
 
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
     ReachOptions,
@@ -17,7 +18,7 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import Seconds, StageLine
+from sturdis.cli.shared.progress import StageLine
 from sturdis.errors import TargetError
 from sturdis.model.address import NO_FILES
 from sturdis.text.units import counted, human_bytes, listed
@@ -232,7 +233,7 @@ FORWARDING = (
     ("", "they wait for about a second, and are refused when it ends"),
 )
 LEADING = (("wait", "clients connect again at the old address, and wait for about a second"),)
-LEADING_BY_PROXY = (("wait", "clients connect again at the old address, and wait for about 5 s"),)
+LEADING_BY_PROXY = (("wait", "clients connect again at the old address, and wait for about 5s"),)
 
 
 def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
@@ -324,7 +325,7 @@ def _text(moved: "Moved") -> str:
     state = "kept" if moved.still_open else "closed"
     lines = [("moved", f"{current} accepts writes"), (state, f"{kept} keeps its data")]
     if moved.paused:
-        lines.append(("paused", f"writes waited for {moved.paused:.2f} s"))
+        lines.append(("paused", f"writes waited for {moved.paused:.2f}s"))
     if moved.strays:
         jobs = counted(moved.strays, "job")
         lines.append(("left", f"{jobs} that {previous_name} accepted after clients had left it"))

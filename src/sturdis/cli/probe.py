@@ -6,10 +6,11 @@ import click
 
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import completion
+from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, paint
-from sturdis.cli.shared.progress import Seconds
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import paint
 
 if TYPE_CHECKING:
     from sturdis.health.probe.judge import Verdict

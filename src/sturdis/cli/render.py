@@ -9,11 +9,12 @@ import click
 
 from sturdis import errors
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared.findings import wrapped
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option, spec_option, typed_spec
 from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
+from sturdis.text.pasteable import wrapped
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -164,7 +165,7 @@ def _print_resources(output: Output, resources: "OperatorResources") -> None:
     The drawbacks are YAML comments, so that a saved file keeps them. If stdout is not a terminal,
     or with `--json`, they are printed as warnings.
     """
-    if output.json or not cli_output.is_terminal(sys.stdout):
+    if output.json or not is_terminal(sys.stdout):
         for cost in resources.costs:
             output.warning(cost)
     if not output.json:

@@ -1,7 +1,6 @@
 """`sturdis repair`: repair a damaged append-only file, after showing a tested plan."""
 
 import os
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import islice
@@ -13,8 +12,9 @@ import click
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
-from sturdis.cli.shared.output import Output, is_terminal, paint
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
+from sturdis.cli.shared.terminal import paint
 from sturdis.errors import UsageError
 from sturdis.model.commands import PLAIN, option_words
 from sturdis.text import units
@@ -397,7 +397,6 @@ def command(
         tell=show_copying,
         assume_database=assume_database,
     )
-    _end_progress()
     if output.json:
         output.value(result_values(repaired))
     else:
@@ -418,7 +417,6 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
         return True
 
     undone = undo.undo(data, agree=agree, keep=keep, tell=show_copying)
-    _end_progress()
     values = {
         "folder": undone.folder,
         "done": undone.done,
@@ -426,8 +424,3 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
         "copy": undone.keep,
     }
     output.answer(values, undone_text(undone))
-
-
-def _end_progress() -> None:
-    if is_terminal(sys.stderr):
-        click.echo("\r\x1b[K", nl=False, err=True)

@@ -6,7 +6,8 @@ import click
 
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, paint
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import paint
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.text.invocation import sturdis
 

@@ -279,7 +279,7 @@ class _Printer:
         self._output, self._accepted, self._has_shown_cost = output, accepted, False
         view = watcher.view
         output.aside(
-            f"watching {view.target} every {view.every:g} s; state in {watcher.folder.path}"
+            f"watching {view.target} every {view.every:g}s; state in {watcher.folder.path}"
         )
 
     def show(self, view: "View") -> None:

@@ -377,7 +377,7 @@ def _kills(account: Account) -> Iterator[str]:
     if not account.faults:
         return
     if lags := [kill.most_lag for kill in account.faults if kill.most_lag is not None]:
-        yield _line("failovers", f"{len(lags)}; replicas may lack the last {max(lags)} ms")
+        yield _line("failovers", f"{len(lags)}; replicas may lack the last {max(lags)}ms")
         return
     known = [kill.delayed_fsyncs for kill in account.faults if kill.delayed_fsyncs is not None]
     unknown = len(account.faults) - len(known)
@@ -389,13 +389,13 @@ def _kills(account: Account) -> Iterator[str]:
 
 def _times(timing: Timing) -> str:
     return (
-        f"lock {timing.lock_duration} ms, stalled interval {timing.stalled_interval} ms"
-        f"{' (shortened)' if timing.shortened else ''}, window {timing.window} ms"
+        f"lock {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
+        f"{' (shortened)' if timing.shortened else ''}, window {timing.window}ms"
     )
 
 
 def _loss(loss: LostJob) -> str:
-    when = f"{loss.age} ms before kill {loss.kill.round}" if loss.kill else "after the last kill"
+    when = f"{loss.age}ms before kill {loss.kill.round}" if loss.kill else "after the last kill"
     return f"{loss.entry.uuid} acknowledged {at(loss.entry.acknowledged_at)}, {when}"
 
 
@@ -410,7 +410,7 @@ def _phases(report: Report) -> Iterator[str]:
     for phase in report.phases:
         number = f" {phase.round}" if phase.round else ""
         began = (phase.at - report.origin) / 1000
-        yield _line(f"{began:8.2f} s", f"{phase.part.value}{number}, {phase.until - phase.at} ms")
+        yield _line(f"{began:8.2f}s", f"{phase.part.value}{number}, {phase.until - phase.at}ms")
 
 
 def _bars(report: Report) -> Iterator[str]:
@@ -428,7 +428,7 @@ def _bars(report: Report) -> Iterator[str]:
         ]
         most = max(sums, default=0)
         drawn = "".join(BARS[_height(count, most)] for count in sums)
-        yield _line(name, f"{drawn}  a bar is {length} s, the highest {most}")
+        yield _line(name, f"{drawn}  a bar is {length}s, the highest {most}")
 
 
 def _height(count: int, most: int) -> int:

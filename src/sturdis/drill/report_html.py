@@ -79,7 +79,7 @@ def _phases(drill_report: Report, x: X) -> Iterator[str]:
     for phase in drill_report.phases:
         left, right = x(phase.at - drill_report.origin), x(phase.until - drill_report.origin)
         number = f" {phase.round}" if phase.round else ""
-        title = f"{phase.part.value}{number}: {phase.until - phase.at} ms"
+        title = f"{phase.part.value}{number}: {phase.until - phase.at}ms"
         yield pages.band(
             f"phase-{phase.part.value}", left, right, TOP, ERRORS_FLOOR - TOP, title=title
         )
@@ -132,7 +132,7 @@ def _axis(span: int, x: X) -> Iterator[str]:
     step = next((candidate for candidate in steps if seconds / candidate <= MOST_TICKS), 7200)
     for second in range(0, int(seconds) + 1, step):
         at = f'x="{x(second * 1000)}" y="{ERRORS_FLOOR + 14}" text-anchor="middle"'
-        yield f"<text {at}>{second} s</text>"
+        yield f"<text {at}>{second}s</text>"
 
 
 def _legend() -> Iterator[str]:
@@ -185,7 +185,7 @@ def _facts(drill_report: Report) -> Iterator[str]:
     run = drill_report.run
     rows = (
         ("began", at(run.began)),
-        ("took", f"{(run.ended - run.began) / 1000:.1f} s"),
+        ("took", f"{(run.ended - run.began) / 1000:.1f}s"),
         ("server, client", ", ".join(run.parts) or "not known"),
         ("target", run.choices.target),
         ("fault", run.fault),

@@ -91,7 +91,7 @@ class _Rounds:
             ):
                 self._abort(
                     Verdict.UNKNOWN,
-                    f"no steady state within {steady.within:g} s: {self._log.count(Acknowledged)} "
+                    f"no steady state within {steady.within:g}s: {self._log.count(Acknowledged)} "
                     f"of {steady.acknowledged} acknowledged, {self._log.count(Done)} of "
                     f"{steady.processed} processed",
                 )
@@ -155,7 +155,7 @@ class _Rounds:
                 more = self._log.count(Acknowledged) - before
                 self._abort(
                     Verdict.FAIL,
-                    f"{more} of {least} adds were acknowledged within {within:g} s after fault "
+                    f"{more} of {least} adds were acknowledged within {within:g}s after fault "
                     f"{number} was undone",
                 )
 

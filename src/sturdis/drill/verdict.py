@@ -196,7 +196,7 @@ def _too_early(account: Account, surveyed_at: int, timing: Timing) -> Findings:
         return [(Verdict.UNKNOWN, "the server was not seen to serve again after a fault")]
     if surveyed_at < settled:
         seconds = (settled - surveyed_at) / 1000
-        return [(Verdict.UNKNOWN, f"surveyed {seconds:.1f} s too early: jobs may be on their way")]
+        return [(Verdict.UNKNOWN, f"surveyed {seconds:.1f}s too early: jobs may be on their way")]
     return []
 
 
@@ -238,7 +238,7 @@ def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, 
         return _either_side(fault)
     if loss.age > oldest:
         return _too_old(loss, oldest, fault)
-    return Verdict.PASS, f"within {oldest / 1000:g} s of {fault}, {where}"
+    return Verdict.PASS, f"within {oldest / 1000:g}s of {fault}, {where}"
 
 
 def _fault(loss: LostJob, kill: Killed) -> str:
@@ -268,7 +268,7 @@ def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdi
 
 
 def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    window = f"{timing.window / 1000:g} s"
+    window = f"{timing.window / 1000:g}s"
     if loss.age <= timing.window:
         return Verdict.PASS, f"within {window} of kill {kill.round}, which hit a slow fsync"
     if timing.longest_fsync is None and kill.delayed_fsyncs:
@@ -278,7 +278,7 @@ def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict,
 
 def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
     """Judge a lost job older than the window: FAIL, or UNKNOWN if the server was stalled."""
-    cause = f"more than {window / 1000:g} s before {fault}"
+    cause = f"more than {window / 1000:g}s before {fault}"
     if loss.held > window:
         return Verdict.FAIL, cause
     return Verdict.UNKNOWN, f"{cause}, which the server had not answered for some time"

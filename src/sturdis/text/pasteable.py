@@ -1,7 +1,7 @@
 """Finds the commands in advice, so that each can be shown in a form that is safe to paste."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from sturdis.text.invocation import sturdis
 
@@ -13,6 +13,9 @@ _TOOLS = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
 FILE_TOOLS = "cp|ln|mkdir|mv|nsenter|rm|test -e"
 
 IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
+
+COMMAND_INDENT = "  "
+"""Begins a line of advice that is meant to be copied."""
 
 
 def as_text(line: str) -> str:
@@ -32,7 +35,8 @@ def split_commands(advice: str) -> Iterator[tuple[str, str]]:
     start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOLS}) "
     pattern = (
         rf"{IN_QUOTES}|`[^`\n]*`|"  # a quoted name is no command, whatever it says
-        rf"(?P<command>(?:^|(?<=[,:;] )|(?<=then )){start}{_WORDS}|(?<= ){start}{_WORDS}(?=   ))"
+        rf"(?P<command>(?:^|(?<=^{COMMAND_INDENT})|(?<=[,:;] )|(?<=then )){start}{_WORDS}"
+        rf"|(?<= ){start}{_WORDS}(?=   ))"
     )
     position = 0
     for match in re.finditer(pattern, advice, re.MULTILINE):
@@ -56,3 +60,78 @@ def commands_last(advice: str) -> str:
             if text := prose.lstrip(" ,;.") + command:
                 lines.append(f"  {text}")
     return "\n".join(lines)
+
+
+def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
+    """Return the lines in which advice is shown, and for each whether it is a command.
+
+    In advice, a line that begins with `COMMAND_INDENT` is a command, or other text to copy. The
+    line before it says what it is for. A command within a line is moved to a line of its own.
+
+    Args:
+        advice: The `do` text of an error or a finding.
+        label: Begins the first line, such as "Fix:".
+    """
+    parts: list[tuple[str, bool]] = []
+    for line in advice.split("\n"):
+        if line.startswith(COMMAND_INDENT):
+            parts.append((line.removeprefix(COMMAND_INDENT), True))
+            continue
+        for prose, command in split_commands(line):
+            # Punctuation that only ended the previous command is dropped.
+            if text := re.sub(r"^[,;.](?: |$)", "", prose).strip():
+                parts.append((text, False))
+            if command:
+                parts.append((command, True))
+    if label and parts and not parts[0][1]:
+        parts[0] = f"{label} {parts[0][0]}", False
+    elif label:
+        parts.insert(0, (label, False))
+    following = [is_command for _text, is_command in parts[1:]]
+    return [
+        (text if is_command else _punctuated(text, before_command=is_next), is_command)
+        for (text, is_command), is_next in zip(parts, [*following, False], strict=False)
+    ]
+
+
+def _punctuated(prose: str, *, before_command: bool) -> str:
+    if before_command and not prose.endswith((":", ".")):
+        return f"{prose.rstrip(',;')}:"
+    return with_period(prose)
+
+
+def with_period(sentence: str) -> str:
+    """Return a sentence with a final period, unless it ends with something that may be copied."""
+    ends_with_word = re.search(r"(?:^| )[A-Za-z][A-Za-z']*$", sentence)
+    return f"{sentence}." if ends_with_word else sentence
+
+
+def wrapped(
+    line: str, width: int, indent: str = "", start: str = "", measure: Callable[[str], int] = len
+) -> list[str]:
+    """Wrap a line to `width` columns.
+
+    Commands and quoted text stay whole, however long they are: half of one must not be pasted.
+
+    Args:
+        line: The text.
+        width: In columns.
+        indent: Begins each line but the first.
+        start: Begins the first line.
+        measure: Returns the columns that a text takes.
+    """
+    word = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
+    program = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOLS}"
+    end = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
+    unbroken = (
+        rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{IN_QUOTES}\S*"
+        rf"|[`(]?(?:{program})(?: {word})+?(?={end})\S*|\S+)"
+    )
+    lines, is_first_word = [start], True
+    for match in re.finditer(unbroken, line):
+        if not is_first_word and measure(lines[-1] + match[0]) > width:
+            lines.append(indent + match["word"])
+        else:
+            lines[-1] += match[0]
+        is_first_word = False
+    return lines

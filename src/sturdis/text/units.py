@@ -91,9 +91,19 @@ def joined(texts: Iterable[str], most: int) -> str:
     return "; ".join((*items[:most], *((f"and {more} more",) if more > 0 else ())))
 
 
-def counted(number: int, noun: str) -> str:
-    """Return a number with its noun: `1 job`, `2,000 jobs`."""
-    return f"{number:,} {noun}{'s' * (number != 1)}"
+def counted(number: int, noun: str, plural: str = "") -> str:
+    """Return a number with its noun: `1 job`, `2,000 jobs`.
+
+    Pass `plural` if it is irregular, or if a verb follows: `counted(2, "job is", "jobs are")`.
+    """
+    if number == 1:
+        return f"1 {noun}"
+    return f"{number:,} {plural or f'{noun}s'}"
+
+
+def capitalized(text: str) -> str:
+    """Return one of our own sentences with a capital letter, unless a name like redis-0 leads."""
+    return text[:1].upper() + text[1:] if re.match(r"[a-z]+(?:[ ,:]|$)", text) else text
 
 
 def listed(names: Sequence[str], most: int) -> str:
@@ -130,24 +140,35 @@ def _scaled(count: int, step: int, suffixes: tuple[str, ...]) -> str:
     return f"{count}{suffixes[power]}"
 
 
+def rounded_quantity(count: int) -> str:
+    """Return a rounded size as `sturdis.yaml` and Kubernetes write it: 614.4Mi, 1Gi, 12B."""
+    number, unit = _binary_size(count)
+    return number + (unit or "B")
+
+
 def human_bytes(count: int) -> str:
-    """Return a rounded size: 614.4Mi, 1Gi, 12B."""
-    number, unit = float(count), "B"
+    """Return a rounded size for people: 614.4 MiB, 1 GiB, 12 B."""
+    number, unit = _binary_size(count)
+    return f"{number} {unit}B"
+
+
+def _binary_size(count: int) -> tuple[str, str]:
+    number, unit = float(count), ""
     for following in ("Ki", "Mi", "Gi", "Ti", "Pi"):
         if number < 1024:  # noqa: PLR2004  the binary step
             break
         number, unit = number / 1024, following
-    return f"{number:.1f}".removesuffix(".0") + unit
+    return f"{number:.1f}".removesuffix(".0"), unit
 
 
 def lasting(seconds: float) -> str:
-    """Return a rounded duration: 42 s, 7 min, 3.5 h, 12 days."""
+    """Return a rounded duration: 42s, 7m, 3.5h, 12 days."""
     minute, hour, day = 60, 3600, 86_400
     if seconds < 2 * minute:
-        return f"{max(0, seconds):.0f} s"
+        return f"{max(0, seconds):.0f}s"
     if seconds < 2 * hour:
-        return f"{seconds / minute:.0f} min"
-    return f"{seconds / hour:.1f} h" if seconds < 2 * day else f"{seconds / day:.0f} days"
+        return f"{seconds / minute:.0f}m"
+    return f"{seconds / hour:.1f}h" if seconds < 2 * day else f"{seconds / day:.0f} days"
 
 
 _UNIT_NAMES = {
@@ -177,7 +198,7 @@ LONGEST_DURATION = 1000 * 365 * 86_400
 
 def lasting_precisely(seconds: float) -> str:
     """Return a duration as `lasting` does, but a short one in milliseconds."""
-    return f"{1000 * seconds:.0f} ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
+    return f"{1000 * seconds:.0f}ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
 
 
 def parse_duration(text: str, *, bare_unit: float | None = None) -> float:

@@ -130,7 +130,7 @@ def _line(what: str, figures: Figures) -> str:
     rest = ", ".join(f"{name} {figures[name]:g}" for name in shown)
     return (
         f"fault {what}: acknowledged {figures['acknowledged']:g}, LOST {figures['lost']:g}, "
-        f"downtime {figures['downtime']} s, {rest}"
+        f"downtime {figures['downtime']}s, {rest}"
     )
 
 

@@ -41,7 +41,7 @@ def test_a_crashed_node_costs_no_acknowledged_job(redis, machine, tell):
     figures = drilled.run["figures"]
     tell(drilled.line("node-crash"))
     tell(
-        f"node-crash, from the word that it is off until it serves: {figures['longest_move']:.1f} s"
+        f"node-crash, from the word that it is off until it serves: {figures['longest_move']:.1f}s"
     )
 
 

@@ -5,9 +5,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from sturdis.cli.shared import findings
-from sturdis.cli.shared.findings import Entry, wrapped
+from sturdis.cli.shared.findings import Entry
 from sturdis.model.commands import Commands
 from sturdis.model.facts import OldSnapshot
+from sturdis.text.pasteable import wrapped
 
 pytestmark = pytest.mark.pure
 
@@ -44,7 +45,7 @@ def test_commands_that_need_each_other_stay_on_one_line():
 
 def test_a_report_ends_with_its_worst_problem_in_80_columns():
     long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
-    passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0 ms")
+    passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0ms")
     worst = Entry(
         "fail", "persistence.appendonly", "it is off", "appendonly no", long, "turn it on"
     )

@@ -180,7 +180,7 @@ def test_unserved_jobs_are_reported_with_connected_clients():
     assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
     told = only(sight(queues=stuck, clients=[WORKER, client()]))
     assert (told.id, told.severity) == ("workers.idle", Severity.CRITICAL)
-    assert "its workers: 1 (10.0.0.7:4000, blocked for 1 s since BZPOPMIN)" in told.seen
+    assert "its workers: 1 (10.0.0.7:4000, blocked for 1s since BZPOPMIN)" in told.seen
     assert "client kill addr 10.0.0.7:4000" in told.do
 
 
@@ -269,7 +269,7 @@ def test_only_a_worker_can_recover_a_stalled_job():
     [
         (risen(aof_delayed_fsync="2"), "rose by 2"),
         ({"disk_samples": disk_samples(12, 20)}, "12 of 20 samples"),
-        ({"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}}, "2500 ms, 3 s ago"),
+        ({"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}}, "2500ms, 3s ago"),
     ],
 )
 def test_a_slow_disk_shows_in_three_ways(live, sign):

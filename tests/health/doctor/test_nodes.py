@@ -35,7 +35,7 @@ def test_silent_node_shows_pod_time_and_volume():
     assert (told.id, told.severity) == ("node.silent", Severity.CRITICAL)
     assert told.what == "node node1 does not report, and pod redis-0 is stuck on it"
     for words in (
-        "2026-11-25T11:53:00Z, for 7 min", "2026-11-25T11:52:20Z", "still shown as running",
+        "2026-11-25T11:53:00Z, for 7m", "2026-11-25T11:52:20Z", "still shown as running",
         f"volume {VOLUME}, attached to node1",
     ):  # fmt: skip
         assert words in told.seen
@@ -123,7 +123,7 @@ def test_plan_lists_every_step():
     for words in (
         "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute on node node1",
         "all of its 12 pods, including those of other deployments",
-        "delete pod redis-0 without waiting", "240 s",
+        "delete pod redis-0 without waiting", "240s",
         "Only you can know",
     ):  # fmt: skip
         assert words in told
@@ -159,7 +159,7 @@ def test_keeps_taint_on_an_unready_node():
     assert caught.value.code == "cluster.node"
 
 
-SILENCE, NOT_ASKED = PingFromPod("no reply within 12 s", ""), Unseen("no pod was started")
+SILENCE, NOT_ASKED = PingFromPod("no reply within 12s", ""), Unseen("no pod was started")
 
 
 @pytest.mark.parametrize(

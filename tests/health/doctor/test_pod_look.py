@@ -121,8 +121,8 @@ def test_failed_container_read_is_unseen_with_its_error():
     ("told", "reply"),
     [
         ({"reply": "PONG"}, "PONG"),
-        ({"reply": ""}, "no reply within 12 s"),
-        ({}, "no reply within 12 s"),
+        ({"reply": ""}, "no reply within 12s"),
+        ({}, "no reply within 12s"),
     ],
 )
 def test_reports_reply_timeout(told, reply):

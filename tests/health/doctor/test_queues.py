@@ -49,13 +49,13 @@ def test_growing_backlog_estimates_time_until_memory_is_full():
     seen = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
     told = only(seen)
     assert "2 a second arrived and 1 a second were fetched" in told.seen
-    assert "fills maxmemory in 60 min" in told.seen
+    assert "fills maxmemory in 60m" in told.seen
 
 
 def test_one_burst_is_a_backlog_that_drains():
     seen = backlog([100] * 700, range(1, 101))
     assert ids(seen) == []
-    assert "drains in about 10 min" in notes(seen)[0]
+    assert "drains in about 10m" in notes(seen)[0]
 
 
 def test_a_few_seconds_of_work_are_no_backlog():
@@ -105,18 +105,18 @@ def without_workers(history):
 
 
 def test_the_last_finished_job_may_be_a_removed_one():
-    assert "finished 20 s ago" in without_workers(History([Event(20, "completed", "6")]))
+    assert "finished 20s ago" in without_workers(History([Event(20, "completed", "6")]))
 
 
 def test_last_finish_time_needs_all_jobs_to_be_kept():
-    assert "finished 8 min ago" in without_workers(History(waiting=[Job("7")]))
+    assert "finished 8m ago" in without_workers(History(waiting=[Job("7")]))
     assert "finished" not in without_workers(History(waiting=[Job("7", is_kept=False)]))
 
 
 def test_the_last_failed_job_may_be_a_removed_one():
     history = History([Event(20, "failed", str(job), "no route") for job in range(20)])
     failing = queue(CALM, CALM, history=history, failures=Failures(20, 20, last=480))
-    assert "the last one 20 s ago" in only(sight(queues=failing, clients=[WORKER])).seen
+    assert "the last one 20s ago" in only(sight(queues=failing, clients=[WORKER])).seen
 
 
 def test_detects_stuck_lifo_jobs():
@@ -239,7 +239,7 @@ def test_a_flush_only_matters_where_there_are_queues():
 
 def test_notes_worker_much_older_than_the_others():
     seen = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
-    assert "its worker at 10.0.0.7:4000 has been connected for 83 min" in notes(seen)[0]
+    assert "its worker at 10.0.0.7:4000 has been connected for 83m" in notes(seen)[0]
 
 
 def test_displaced_jobs_are_not_also_called_missing():
@@ -354,7 +354,7 @@ def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     ],
 )
 def test_scheduler_with_an_unlisted_job_needs_an_upsert(jobs, expected):
-    stopped = Problem(Kind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10 s)",))
+    stopped = Problem(Kind.SCHEDULER_STOPPED, MAILS, 1, ("tick (every 10s)",))
     check = KeyCheck([Problem(Kind.JOB_LOST, MAILS, len(jobs), jobs), stopped])
     findings = found(sight(queues=queue(CALM), clients=[BUSY], check=check))
     by_id = {finding.id: finding for finding in findings}

@@ -33,7 +33,7 @@ def test_reports_unsynced_write_with_a_fix():
     assert told(disk_samples(grew=3)) == ["disk.unsynced"]
     live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
     (one,) = server.unsynced(live, "everysec", PLAIN)
-    assert "in the 1.7 s" in one.seen
+    assert "in the 1.7s" in one.seen
     assert one.do.splitlines()[0] == "sturdis cli config set appendfsync always"
     assert one.do.splitlines()[2].startswith("sturdis cli config set appendfsync everysec")
 

@@ -79,7 +79,7 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
 def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command):
     after = {f"errorstat_{word}": "count=20", f"cmdstat_{command}": "calls=0,rejected_calls=20"}
     server = sight(queues=queue(DRAINED), clients=[WORKER], load=Load(2, {}, after))
-    assert [*vitals.unusual(server.activity)] == [("", f"20 {word} errors within 2.0 s")]
+    assert [*vitals.unusual(server.activity)] == [("", f"20 {word} errors within 2.0s")]
     present = [finding.id for finding in found(server) if word in finding.seen]
     assert present == ["errors.rising"] * (command == "evalsha")
 

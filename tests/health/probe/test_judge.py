@@ -43,4 +43,4 @@ def test_no_worker_restart_while_the_server_refuses_writes():
 def test_a_release_that_is_known_to_hang_is_named(release, advice):
     verdict = judge.conclude("bull:mails", waiting(release=release), {}, 30)
     assert verdict.state is State.STUCK
-    assert verdict.why == f"2 jobs waiting, and none was taken in 30 s: {advice}"
+    assert verdict.why == f"2 jobs waiting, and none was taken in 30s: {advice}"

@@ -57,7 +57,7 @@ def test_stuck_jobs_fail_the_read_only_probe(server):
     probed = sturdis("probe", "--target", target, "--seconds", "1", "left", "none")
     assert probed.returncode == 1
     assert probed.stdout == (
-        "stuck    bull:left: 1 job waiting, and none was taken in 1 s: restart its workers\n"
+        "stuck    bull:left: 1 job waiting, and none was taken in 1s: restart its workers\n"
         "unknown  bull:none: there is no such queue\n"
     )
     assert server.info("persistence")["rdb_changes_since_last_save"] == before

@@ -107,7 +107,7 @@ def test_each_fault_fails_only_its_check_and_gives_advice(facts, check):
 
 
 def test_metrics_that_come_too_late_are_unknown():
-    slow = replace(HEALTHY, scrape=NoScrape("http://x", "no answer within 10 s", timed_out=True))
+    slow = replace(HEALTHY, scrape=NoScrape("http://x", "no answer within 10s", timed_out=True))
     assert not_passed(slow) == {"metrics": Verdict.UNKNOWN}
     assert finding(slow, "metrics").do == "curl -s http://x"
 
@@ -169,7 +169,7 @@ def test_harmless_differences_pass(facts):
         (Restarted("m", "x", "x", 12.0), Verdict.PASS),
         (Restarted("m", "x", None, 12.0), Verdict.FAIL),
         (Restarted("m", "x", "y", 12.0), Verdict.FAIL),
-        (Refused("it did not come back within 60 s"), Verdict.FAIL),
+        (Refused("it did not come back within 60s"), Verdict.FAIL),
         (NotVisible("not a running up"), Verdict.NOT_APPLICABLE),
     ],
 )

@@ -63,7 +63,7 @@ def test_is_not_listed_unless_the_spec_asks_for_it():
     assert judged(setting("do-nothing"), spec=Spec()) is None
 
 
-@pytest.mark.parametrize(("more", "words"), [({"tolerationSeconds": 300}, "300 s"), ({}, "never")])
+@pytest.mark.parametrize(("more", "words"), [({"tolerationSeconds": 300}, "300s"), ({}, "never")])
 def test_judges_the_tolerations_of_the_live_pod(more, words):
     toleration = {"operator": "Exists", "effect": "NoExecute"} | more
     finding = judged(setting(BOTH), tolerations=[toleration])

@@ -66,7 +66,7 @@ def test_a_function_is_killed_by_its_own_command():
 def test_loading_shows_its_progress():
     loading = informed(loading_loaded_bytes=9, loading_loaded_perc="41.50", loading_eta_seconds=70)
     found = finding(replace(loading, ping=Pinged("LOADING Redis is loading", 1)), "ping")
-    assert found.seen.endswith("41.50 % done, about 70 s left")
+    assert found.seen.endswith("41.50% done, about 70s left")
 
 
 def test_a_managed_server_is_not_sent_config_set():

@@ -253,7 +253,7 @@ def test_trickling_server_times_out(words):
     with dripper() as port:
         answer = sturdis(*words.replace("ADDRESS", f"redis://127.0.0.1:{port}").split())
     assert (answer.returncode, error_code(answer)) == (13, "target.silent")
-    assert "within 5 s" in answer.stderr
+    assert "within 5s" in answer.stderr
 
 
 def test_trickling_metrics_time_out():

@@ -75,7 +75,7 @@ def _activity(now: float) -> dict[str, QueueActivity]:
         },
         "bull:thumbnails": {"resize": JobFigures(103_455, wait=4, duration=0.9)},
     }
-    hourly = SchedulerFigures("digest (every 60 min)", digests, now - 1_380, now + 2_220)
+    hourly = SchedulerFigures("digest (every 60m)", digests, now - 1_380, now + 2_220)
     return {
         queue: QueueActivity(now - DAY, names=jobs, schedulers=[hourly] * ("digest" in jobs))
         for queue, jobs in names.items()

@@ -344,7 +344,7 @@ def test_troubled_queues_come_first_and_all_are_listed():
         (View("t", 60), "The first round is running"),
         (View("t", 60, NOW), "No problem now"),
         (View("t", 60, NOW, unseen=["x"]), "No problem now, but not everything was visible"),
-        (View("t", 60, NOW - HOUR), "No round has ended for 60 min"),
+        (View("t", 60, NOW - HOUR), "No round has ended for 60m"),
         (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems now"),
         (
             View("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
@@ -401,9 +401,9 @@ def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
         root = parsed(content.page(view, None, NOW, choice))
         failing, fine, gone, daily = (texts(row, "td") for row in root.iterfind(".//tr[td]"))
         assert failing[0].endswith("failing bull:a")
-        assert fine == ["fine bull:a", "1,200", "0", "250 ms", "3 s"]
+        assert fine == ["fine bull:a", "1,200", "0", "250ms", "3s"]
         assert gone[3:] == ["unknown", "none"]
-        assert daily == ["daily bull:a", "2", "0", "60 min ago", "in 5 min"]
+        assert daily == ["daily bull:a", "2", "0", "60m ago", "in 5m"]
         assert "247 failed jobs" in texts(root, ".//p")
         assert root.find(".//header//a").get("href") == "https://board.example/?a&b"
         assert root.find(".//img") is None
@@ -430,9 +430,9 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
     root = parsed(content.page(view, None, NOW, Choice()))
     assert texts(root, ".//tr")[1:5] == [
         "Restorable2027-01-15 07:10:00 to 2027-01-15 07:20:00",
-        "Gap2027-01-15 07:20:00 to 2027-01-15 07:30:00 (10 min)",
+        "Gap2027-01-15 07:20:00 to 2027-01-15 07:30:00 (10m)",
         "Restorable2027-01-15 07:30:00 to 2027-01-15 08:00:00",
-        "Last proof2027-01-15 08:00:00, 0 s ago: passed, with 5 jobs",
+        "Last proof2027-01-15 08:00:00, 0s ago: passed, with 5 jobs",
     ]
 
 

@@ -41,9 +41,9 @@ def test_runnable_or_unknown_keys_are_not_leaks(job):
 @pytest.mark.parametrize(
     ("member", "shown", "end_ms"),
     [
-        (b"__default__:::10000", "__default__ (every 10 s)", 0),
-        (b"sync::::5000", "sync (every 5 s)", 0),
-        (b"sync:a:b:99::5000", "sync (every 5 s)", 99),
+        (b"__default__:::10000", "__default__ (every 10s)", 0),
+        (b"sync::::5000", "sync (every 5s)", 0),
+        (b"sync:a:b:99::5000", "sync (every 5s)", 99),
         (b"sync:::Europe/Berlin:0 3 * * *", "sync (0 3 * * * Europe/Berlin)", 0),
         (b"sync:id:99::*/5 * * * *", "sync (*/5 * * * *)", 99),
     ],

@@ -122,7 +122,7 @@ def test_drill_durations_equal_numbers_in_the_fields_unit():
         "fault: {{kind: slow-link, delay: {}, seconds: {}}}\nunder_load: [{}, {}]\n"
         "load: {{lock_duration: {}}}\nsteady: {{within: {}}}\n"
     )
-    typed = fields.format("0.07s", "1500ms", "300ms", 2, "2 s", "1m30s")
+    typed = fields.format("0.07s", "1500ms", "300ms", 2, "2s", "1m30s")
     numbers = fields.format(70, 1.5, 0.3, 2, 2000, 90)
     assert scenario.read(DRILL + typed, source="") == scenario.read(DRILL + numbers, source="")
 

@@ -31,8 +31,8 @@ NO_ENVIRONMENTS = "environments: {}\n"
         (
             "memory:\n  limit: 1Gi\n  maxmemory: 1000Mi\n",
             (
-                "line 3: memory.maxmemory: 1000Mi is 97.7 % of the limit: a rewrite would run out "
-                "of memory, and the kernel would kill the server; use 60 %, and at most 90 %"
+                "line 3: memory.maxmemory: 1000Mi is 97.7% of the limit: a rewrite would run out "
+                "of memory, and the kernel would kill the server; use 60%, and at most 90%"
             ),
         ),
         (

@@ -53,7 +53,7 @@ def run(
         try:
             return asyncio.run(_run(address, prefix, seconds))
         except TimeoutError:  # a subclass of OSError
-            return Refused(f"the job was not completed within {seconds:.0f} s")
+            return Refused(f"the job was not completed within {seconds:.0f}s")
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             return Refused(f"BullMQ does not understand the server's replies: {error}")
         except (RedisError, OSError, _WorkerError) as error:

@@ -112,7 +112,7 @@ def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
 
 def read_answer(output: Mapping[str, str]) -> PingFromPod:
     """Parse the output of `ASK`, given as a table by the first word of each line."""
-    reply = output.get("reply", "").strip() or f"no reply within {PING_SECONDS} s"
+    reply = output.get("reply", "").strip() or f"no reply within {PING_SECONDS}s"
     return PingFromPod(reply, output.get("resolved", "").strip())
 
 

@@ -100,7 +100,7 @@ def inspect(path: str) -> Server:
         raise ServerError(
             "server.unknown",
             f"{path} is neither Redis nor Valkey",
-            why=f"`--version` did not print a server's version line within {VERSION_SECONDS:.0f} s",
+            why=f"`--version` did not print a server's version line within {VERSION_SECONDS:.0f}s",
             do="--server PATH, with the path of redis-server or valkey-server",
         )
     return server

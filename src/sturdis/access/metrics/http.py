@@ -201,7 +201,7 @@ def _fetch(url: str, seconds: float) -> Scrape | NoScrape:
 
 
 def _timed_out(url: str, seconds: float) -> NoScrape:
-    return NoScrape(url, f"{url} gives no answer within {seconds:g} s", timed_out=True)
+    return NoScrape(url, f"{url} gives no answer within {seconds:g}s", timed_out=True)
 
 
 def read(url: str, text: bytes) -> Scrape | NoScrape:

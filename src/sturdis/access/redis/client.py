@@ -377,7 +377,7 @@ class Link(AbstractContextManager["Link"]):
 
     def _broken(self, error: Exception) -> TargetError:
         if self._overdue:
-            why = f"its replies did not arrive within {self._life_seconds:.0f} s"
+            why = f"its replies did not arrive within {self._life_seconds:.0f}s"
         elif isinstance(error, UnboundedReplyError):
             why = str(error)
         elif isinstance(error, MemoryError):  # hiredis allocates an array on reading its length

@@ -20,7 +20,7 @@ CONNECT_SECONDS = 3.0
 def unreachable(address: Address, error: OSError) -> TargetError:
     """Return the error that there is no connection."""
     if isinstance(error, TimeoutError):
-        reason = f"no connection within {CONNECT_SECONDS:.0f} s"
+        reason = f"no connection within {CONNECT_SECONDS:.0f}s"
     else:
         reason = error.strerror or str(error)
     place = "the socket's path and permissions" if address.path else "host and port"

@@ -9,10 +9,11 @@ from sturdis.cli.archive.log import log_command
 from sturdis.cli.archive.options import Source, source_options, store_options
 from sturdis.cli.archive.run import run_command
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared.durations import Days
 from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import Days, show_copying
+from sturdis.cli.shared.progress import show_copying
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
 from sturdis.model.commands import PLAIN

@@ -17,9 +17,10 @@ from sturdis.cli.shared.options import (
     reach_options,
     store_argument,
 )
-from sturdis.cli.shared.output import Output, hanging, paint
+from sturdis.cli.shared.output import Output, hanging
 from sturdis.cli.shared.progress import show_copying
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import paint
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.commands import PLAIN
 from sturdis.text import units

@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from msgspec import structs, to_builtins
 
-from sturdis.cli.shared.output import Output, labelled, paint
+from sturdis.cli.shared.output import Output, labelled
+from sturdis.cli.shared.terminal import paint
 from sturdis.data.archive import notices
 from sturdis.data.archive.layout import shown_time
 from sturdis.data.archive.notices import Notice

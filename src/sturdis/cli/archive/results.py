@@ -1,6 +1,5 @@
 """Prints the results of the `archive` commands that every kind of backup has."""
 
-import sys
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
@@ -8,8 +7,10 @@ import msgspec
 from sturdis.access.local import clock
 from sturdis.access.reach.server import at_address
 from sturdis.cli.archive import encryption as archive_encryption
-from sturdis.cli.shared.output import Output, hanging, is_terminal, paint
-from sturdis.cli.shared.progress import LiveLine, show_copying, shown_meanwhile
+from sturdis.cli.shared import progress
+from sturdis.cli.shared.output import Output, hanging
+from sturdis.cli.shared.progress import show_copying, spinner
+from sturdis.cli.shared.terminal import paint
 from sturdis.data.archive.interface import Backup, Point, Status
 from sturdis.data.archive.prune import Expired
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
@@ -26,7 +27,7 @@ SHOWN_UNKNOWN = 3
 
 def status(output: Output, backup: Backup, target: TargetRequest | None) -> int:
     """Print whether a backup is restorable and current, and return the exit status."""
-    with shown_meanwhile("comparing the store with the server" if target else "reading the store"):
+    with spinner("comparing the store with the server" if target else "reading the store"):
         result = backup.status(at_address(target, reads_only=True) if target else None)
     notes = [*result.notes, *result.habits()]
     if output.json:
@@ -84,14 +85,12 @@ def _point_text(point: Point) -> str:
 
 def verify(output: Output, backup: Backup) -> int:
     """Read every restore point in full, print the verdicts, and return the exit status."""
-    line, points = LiveLine(), []
+    points = []
 
     def show_progress(done: int, total: int) -> None:
-        if is_terminal(sys.stderr):
-            line.show(f"reading segment {done} of {total}")
+        progress.show("Reading the backup", done, total, "segments")
 
     for point in backup.verify(show_progress):
-        line.end()
         points.append(point)
         if not output.json:
             output.text(_verified_text(point))

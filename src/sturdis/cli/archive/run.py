@@ -8,10 +8,10 @@ import click
 from click.core import ParameterSource
 
 from sturdis.cli.archive.options import Source, source_options
+from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.expect import checked, expect_option
 from sturdis.cli.shared.options import AGE, json_option, listen_address
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import Seconds
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.cli.shared.urls import heartbeat_url
 from sturdis.errors import ArchiveError, SturdisError, UsageError
@@ -61,7 +61,7 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
 @click.option(
     "--thrifty/--no-thrifty",
     default=None,
-    help="Store every 15 s, which costs far less and can lose that much "
+    help="Store every 15s, which costs far less and can lose that much "
     "(default: only exports of a provider that bills commands).",
 )
 @click.option(
@@ -212,7 +212,7 @@ def _follow(
     from sturdis.data.archive import run
 
     if every > LONGEST_WAIT_SECONDS:
-        why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f} s"
+        why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f}s"
         raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store

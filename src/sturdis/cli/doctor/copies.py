@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from sturdis.access import system
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.bullmq.text import escaped
@@ -45,7 +45,7 @@ def compare(
         announce(output, server)
         for path in paths:
             with (
-                shown_meanwhile(f"comparing {path}"),
+                spinner(f"comparing {path}"),
                 temporary_folder("copy") as work,
                 server.link() as master,
             ):

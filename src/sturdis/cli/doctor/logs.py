@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from sturdis.cli.shared.ignore import with_spec
-from sturdis.cli.shared.output import Output, is_terminal
-from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import spinner
+from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import listed, printable
@@ -50,7 +51,7 @@ def diagnose(
     if STANDARD_INPUT in paths and is_terminal(sys.stdin):
         output.aside("paste the log, then press Enter and Ctrl-D")
         doing = ""
-    with shown_meanwhile(doing):
+    with spinner(doing):
         return run.examine(
             _each_opened(paths), title, request, spec, store=store, ignore=rules, expect=expect
         )

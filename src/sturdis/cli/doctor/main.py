@@ -28,7 +28,7 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import WaitingLine, shown_meanwhile
+from sturdis.cli.shared.progress import WaitingLine, spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import OK, UsageError
 from sturdis.text.invocation import sturdis
@@ -167,7 +167,7 @@ def _examine(
         examine = partial(
             run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
         )
-        with shown_meanwhile("looking; this takes a few seconds"):
+        with spinner("looking; this takes a few seconds"):
             if html is None:
                 result = examine()
             else:
@@ -317,7 +317,7 @@ def _declare_off(
     else:
         clients = f"clients  {moved.declared.clients}\n" if moved.declared.clients else ""
         output.text(
-            f"serves   on {moved.node}, after {moved.seconds:.1f} s\n{clients}"
+            f"serves   on {moved.node}, after {moved.seconds:.1f}s\n{clients}"
             f"taint    stays on {node} until it is back; then {undo_command}\n"
             f"next     {commands.sturdis('doctor')}"
         )

@@ -1,13 +1,12 @@
 """The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
 
-import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import progress
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import LiveLine
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
 
@@ -41,12 +40,11 @@ class Change(ExitStack):
         """The plans that a dry run has shown."""
         self._output, self._task, self._option, self._yes = output, task, option, yes
         self._server: Reached | None = None
-        self._line = LiveLine()
         self._details: dict[str, object] = {}
         """The log entry of the plan that is being carried out."""
         self._steps: list[str] = []
         self._is_announced = False
-        self.callback(self._line.end)
+        self.callback(progress.clear)
 
     @property
     def origin(self) -> str:
@@ -59,8 +57,7 @@ class Change(ExitStack):
 
     def searching(self, coverage: "Coverage") -> None:
         """Show on a terminal how far the search for queues is."""
-        if sys.stderr.isatty():
-            self._line.show(f"searched {coverage.keys_searched:,} of {coverage.keys:,} keys")
+        progress.show("Looking for queues", coverage.keys_searched, coverage.keys, "keys")
 
     def agree(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
         """Show a plan, and return once it is agreed to.
@@ -70,7 +67,6 @@ class Change(ExitStack):
         """
         from sturdis.cli.queues.changes import logged, reporting_interrupt
 
-        self._line.end()
         if self._server and not self._is_announced:
             announce(self._output, self._server)
         self._output.text(str(plan), err=True)
@@ -156,7 +152,7 @@ def switch_on(
         return OK
     for node in result.nodes or (result,):
         if node.seconds:
-            output.text(f"on        all data is in {node.facts.place}, after {node.seconds:.1f} s")
+            output.text(f"on        all data is in {node.facts.place}, after {node.seconds:.1f}s")
         else:
             output.text(f"nothing to change: {node.facts.target} keeps an append-only file")
     if result.seconds:
@@ -201,7 +197,7 @@ def heal(
         if node.steps:
             output.text(
                 f"healed    {node.target} accepts writes; its append-only file is rewritten, after "
-                f"{node.seconds:.1f} s"
+                f"{node.seconds:.1f}s"
             )
         else:
             output.text(f"nothing to heal: {node.target} accepts writes")

@@ -15,9 +15,10 @@ from sturdis.cli.queues.coverage import changing_status, search_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
-from sturdis.cli.shared.output import Output, is_terminal
-from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import is_terminal
+from sturdis.former.screens import LiveLine
 from sturdis.model.commands import Commands
 from sturdis.text.units import human_bytes, printable
 
@@ -144,7 +145,7 @@ def reporting_interrupt(
     metavar="AGE",
     help="Also delete failed jobs, but keep those of this time (default: keep all).",
 )
-@click.option("--until-free", is_flag=True, help="Stop as soon as 70 % of memory are in use.")
+@click.option("--until-free", is_flag=True, help="Stop as soon as 70% of memory are in use.")
 @place_options
 @change_options
 @json_option

@@ -11,8 +11,9 @@ from sturdis.cli.queues.coverage import step_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, is_terminal, paint
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import is_terminal, paint
 from sturdis.text.units import human_bytes
 
 if TYPE_CHECKING:

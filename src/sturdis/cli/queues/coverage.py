@@ -6,8 +6,9 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sturdis import errors
-from sturdis.cli.shared.output import Output, is_terminal
-from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import is_terminal
+from sturdis.former.screens import LiveLine
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator

@@ -50,7 +50,7 @@ def _lines(detail: Detail, commands: Commands, facts: Sequence[str]) -> Iterator
     if detail.slowest:
         yield f"\nslowest of the latest {LATEST:,} completed jobs"
     for job in detail.slowest:
-        took = f"{job.seconds:.1f} s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f} ms"
+        took = f"{job.seconds:.1f}s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f}ms"
         yield f"{took:>9}  {printable(shortened(job.name, 30))}  job {printable(job.id)}"
     yield from _worker_lines(detail)
     if detail.scheduled:

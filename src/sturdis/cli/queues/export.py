@@ -13,9 +13,10 @@ from sturdis import errors
 from sturdis.cli.queues.coverage import LOG_SECONDS
 from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, is_terminal
-from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import is_terminal
+from sturdis.former.screens import LiveLine
 from sturdis.model.bullmq.text import escaped
 from sturdis.text.units import counted, human_bytes, listed, printable
 

@@ -23,10 +23,11 @@ from sturdis.cli.queues.coverage import reading_status, search_progress
 from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
 from sturdis.cli.shared import completion
 from sturdis.cli.shared.options import AGE, Command, json_option
-from sturdis.cli.shared.output import Output, is_terminal
-from sturdis.cli.shared.progress import LiveLine
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
+from sturdis.former.screens import LiveLine
 from sturdis.model.bullmq.text import escaped
 from sturdis.text.units import listed, printable, shortened
 

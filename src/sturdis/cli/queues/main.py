@@ -23,12 +23,12 @@ from sturdis.cli.queues import pause as queue_pause
 from sturdis.cli.queues import repair as queue_repair
 from sturdis.cli.queues import restore as queue_restore
 from sturdis.cli.queues.coverage import reading_status, search_progress
+from sturdis.cli.queues.group import TaskGroup
 from sturdis.cli.queues.options import Place, place_options, queue_argument
-from sturdis.cli.shared import debug
-from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import json_option
-from sturdis.cli.shared.output import Output, columns, is_terminal, paint
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
+from sturdis.cli.shared.terminal import columns, is_terminal, paint
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted, lasting
 
@@ -45,17 +45,6 @@ WATCH_SECONDS = 2.0
 
 SHOWN = 20
 """Maximum number of queues shown on a terminal without `--all`."""
-
-
-class TaskGroup(FoldingGroup):
-    """A group that runs `list` if no task is named."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert `list` unless the first argument is a subcommand or `--help`."""
-        first = next((word for word in args if word != debug.OPTION), None)
-        if first not in {*self.commands, *ctx.help_option_names}:
-            args = ["list", *args]
-        return super().parse_args(ctx, args)
 
 
 @click.group("queues", cls=TaskGroup)

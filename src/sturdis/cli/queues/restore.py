@@ -8,7 +8,7 @@ import click
 from sturdis.cli.queues.options import Place, place_options, release_option
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.text import escaped
@@ -62,7 +62,7 @@ def restore(
     from sturdis.cli.restore import jobs as restore_jobs
 
     again, release, source_db = options["again"], options["release"] or 0, options["source_db"]
-    with shown_meanwhile(f"reading {file}"):
+    with spinner(f"reading {file}"):
         saved = read(file)
     with place.reached(output, target, "queues restore", str(file)) as server:
         repeat = server.commands.sturdis("queues restore", str(file), *_typed(options))

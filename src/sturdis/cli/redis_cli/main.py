@@ -13,8 +13,9 @@ from sturdis import errors
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.redis_cli.words import RedisCliCommand, named_target
 from sturdis.cli.shared.options import ClusterOptions, json_option
-from sturdis.cli.shared.output import Output, is_terminal
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import announce
+from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import TargetError, UsageError
 
 if TYPE_CHECKING:

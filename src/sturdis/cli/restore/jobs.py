@@ -20,7 +20,7 @@ from sturdis.cli.queues.changes import logged
 from sturdis.cli.queues.export import job_progress
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import shown_meanwhile
+from sturdis.cli.shared.progress import spinner
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.health.doctor.judge.advice import queue_task
 from sturdis.model.bullmq.queues import Queue, queue_values
@@ -88,7 +88,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     with (
         server.link() as link,
         scripts.allowed(link, refusal),
-        shown_meanwhile("comparing the jobs with the server"),
+        spinner("comparing the jobs with the server"),
     ):
         plan = planning.plan(link, path, saved, options)
     lines = [*origin.heading, *plan_lines(plan, origin, server.commands), *origin.notes]

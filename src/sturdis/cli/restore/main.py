@@ -25,7 +25,7 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying, shown_meanwhile
+from sturdis.cli.shared.progress import show_copying, spinner
 from sturdis.cli.shared.targets import TargetCommand, refuse_addresses, several_targets
 from sturdis.errors import OK, SturdisError, TargetError, UsageError
 from sturdis.model.commands import PLAIN, option_words
@@ -271,7 +271,7 @@ def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "L
 
     try:
         server = at_address(typed.target())
-        with shown_meanwhile("looking for lost jobs"):
+        with spinner("looking for lost jobs"):
             status = open_backup(typed.store).status(
                 server, Advice.of(typed.store, server), "restore"
             )

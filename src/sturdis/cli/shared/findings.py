@@ -1,13 +1,12 @@
 """Formats the reports of `verify` and `doctor`: a summary, then each problem."""
 
-import re
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from sturdis.cli.shared.output import columns, paint
-from sturdis.text.invocation import sturdis
-from sturdis.text.pasteable import FILE_TOOLS, IN_QUOTES, commands_last
+from sturdis import former
+from sturdis.cli.shared.terminal import columns, paint
+from sturdis.text.pasteable import commands_last, wrapped
 
 COLOURS = {
     "pass": "green", "warn": "yellow", "unknown": "yellow", "fail": "red",
@@ -90,30 +89,4 @@ def _below(label: str, text: str, width: int) -> Sequence[str]:
     return [label + lines[0], *(" " * len(label) + line for line in lines[1:])]
 
 
-_WORD = r"""(?:\$?'[^']*'|"[^"]*"|[^\s'"`])+"""
-_PROGRAM = f"{re.escape(sturdis())}|kubectl|sturdis|{FILE_TOOLS}"
-_END = r"[,;:.]?(?: {2,}|`|$)|[,;:.] "
-_UNBROKEN = re.compile(
-    rf"(?P<gap> *)(?P<word>`[^`]+`\S*|\(?{IN_QUOTES}\S*"
-    rf"|[`(]?(?:{_PROGRAM})(?: {_WORD})+?(?={_END})\S*|\S+)"
-)
-"""Matches a unit that must not be wrapped: a word, quoted text, or a whole command."""
-
-
-def wrapped(line: str, width: int, indent: str = "") -> list[str]:
-    """Wrap a line to `width` columns.
-
-    Commands stay whole, however long they are: half of one must not be pasted.
-
-    Args:
-        line: The text.
-        width: In columns.
-        indent: Begins each line but the first.
-    """
-    lines = [""]
-    for match in _UNBROKEN.finditer(line):
-        if lines[-1].strip() and len(lines[-1] + match[0]) > width:
-            lines.append(indent + match["word"])
-        else:
-            lines[-1] += match[0]
-    return lines
+former.forward(__name__)

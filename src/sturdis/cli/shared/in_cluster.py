@@ -17,7 +17,8 @@ from sturdis import errors
 from sturdis.access import debug_log
 from sturdis.cli.shared import options
 from sturdis.cli.shared.options import ClusterOptions, Command
-from sturdis.cli.shared.output import Output, columns, is_terminal
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import columns, is_terminal
 from sturdis.errors import ClusterError, UsageError
 from sturdis.model.commands import Commands
 from sturdis.text.invocation import COMMAND, PLAIN_NAME, sturdis
@@ -76,7 +77,7 @@ def _run(
     ctx: click.Context, where: ClusterOptions, spec_file: Path | None, environment: str | None
 ) -> int:
     from sturdis.access.kubernetes.api import connect
-    from sturdis.cli.shared.progress import shown_meanwhile
+    from sturdis.cli.shared.progress import spinner
     from sturdis.data.restore import in_cluster
     from sturdis.model.spec.load import load_spec
     from sturdis.model.target import ClusterRequest
@@ -93,7 +94,7 @@ def _run(
         environ[debug_log.VARIABLE] = "1"
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
-        with shown_meanwhile("starting a pod for the command"):
+        with spinner("starting a pod for the command"):
             starting = in_cluster.task(cluster, spec, environ, with_server="server" in ctx.params)
             task = stack.enter_context(starting)
         relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)

@@ -1,20 +1,25 @@
-"""How answers are printed: text for people, JSON for programs, colour where it is wanted."""
+"""Prints a command's output: text for people, JSON for programs. Also asks for confirmation."""
 
 import contextlib
 import os
 import re
-import shutil
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TextIO
+from typing import Any, TextIO
 
 import click
 
+from sturdis import former
 from sturdis.access import system
+from sturdis.cli.shared import live, screen, terminal
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.model.address import without_passwords
 from sturdis.text.pasteable import commands_last
-from sturdis.text.units import visible
+from sturdis.text.units import capitalized, visible
+
+
+class CancelledError(UsageError):
+    """The user answered "no". Only the exit code and JSON report that as an error."""
 
 
 class Output:
@@ -36,13 +41,15 @@ class Output:
                 values = {"code": error.code, "what": what, "why": why, "do": do}
                 self.value({"error": values | {"exit": error.exit_status}, **(more or {})})
                 return
-            head = paint(f"error[{error.code}]:", "red", sys.stderr)
-            lines = (f"{head} {what}", labelled("why:", why), labelled("do:", commands_last(do)))
-            self.text("\n".join(lines), err=True)
+            if isinstance(error, CancelledError):
+                self.text(f"Cancelled. {capitalized(what)}.", err=True)
+                return
+            text = screen.problem("error", error.code, what, why=why, fix=do, stream=sys.stderr)
+            self.text(text, err=True)
 
-    def warning(self, text: str) -> None:
+    def warning(self, text: str, *, why: str = "", do: str = "") -> None:
         """Print a warning to stderr, also with `--json`."""
-        self.aside(f"{paint('warning:', 'yellow', sys.stderr)} {text}")
+        self.aside(screen.problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
 
     def aside(self, text: str) -> None:
         """Print a side message to stderr, ignoring write errors."""
@@ -77,25 +84,16 @@ class Output:
         Raises:
             OutputError: `output.lost`.
         """
+        stream = sys.stderr if err else sys.stdout
+        # As bytes, so that a path that is not UTF-8 is shown as it is.
+        data = terminal.encode(text, stream) if isinstance(text, str) else text
         try:
-            # as bytes: a path that is not UTF-8 is shown as it is
-            click.echo(_plain(text) if isinstance(text, str) else text, err=err)
+            with live.paused():
+                click.echo(data, err=err)
         except OSError as error:
             if not system.is_closed_pipe(error):
-                raise lost(sys.stderr if err else sys.stdout, error) from error
-            _print_no_more(sys.stderr if err else sys.stdout)
-
-
-_COLOUR = re.compile("(\x1b\\[(?:0|1|3[1236])m)")
-"""Matches the ANSI codes that `paint` writes. All other control sequences are escaped."""
-
-
-def _plain(text: str) -> bytes:
-    """Encode text for the terminal, escaping all control sequences except our own colours."""
-    text = text.encode(errors="surrogateescape").decode(errors="surrogateescape")
-    parts = _COLOUR.split(text)
-    shown = (part if number % 2 else visible(part) for number, part in enumerate(parts))
-    return "".join(shown).encode(errors="surrogateescape")
+                raise lost(stream, error) from error
+            _print_no_more(stream)
 
 
 def lost(stream: TextIO, error: OSError) -> OutputError:
@@ -103,9 +101,9 @@ def lost(stream: TextIO, error: OSError) -> OutputError:
     _print_no_more(stream)
     return OutputError(
         "output.lost",
-        "the answer could not be printed",
+        "cannot write the output",
         why=error.strerror or str(error),
-        do="make room, or send the output elsewhere",
+        do="free some disk space, or redirect the output elsewhere",
     )
 
 
@@ -127,31 +125,9 @@ def hanging(entries: Iterable[str]) -> str:
     return "\n".join(commands_last(entry).replace("\n", "\n" + " " * 9) for entry in entries)
 
 
-def is_terminal(stream: object) -> bool:
-    """Return whether `stream` is a terminal. It may be None, as a closed standard stream is."""
-    return bool(getattr(stream, "isatty", lambda: False)())
-
-
-NARROWEST, USUAL, WIDEST = 40, 80, 100
-"""Minimum, default and maximum text width in columns."""
-
-
-def columns(stream: object) -> int:
-    """Return how wide text on `stream` may be."""
-    if not is_terminal(stream):
-        return USUAL
-    return min(max(shutil.get_terminal_size().columns, NARROWEST), WIDEST)
-
-
-def paint(text: str, style: str, stream: object = None) -> str:
-    """Colour `text` if `stream` is a terminal and NO_COLOR is not set."""
-    wanted = is_terminal(stream or sys.stdout) and not os.environ.get("NO_COLOR")
-    return click.style(text, fg=style, bold=True) if wanted else text
-
-
 def can_ask() -> bool:
     """Return whether there is a terminal to ask on."""
-    return is_terminal(sys.stdin)
+    return terminal.is_terminal(sys.stdin)
 
 
 def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[str] = ()) -> None:
@@ -167,7 +143,22 @@ def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[s
     Raises:
         UsageError: `usage.not_agreed`.
     """
-    if yes or (can_ask() and click.confirm(question, err=True)):
+    if yes:
         return
-    answer = "the answer was no" if can_ask() else "there is no terminal to ask on"
-    raise UsageError("usage.not_agreed", refused, why="\n".join((*problems, answer)), do=do)
+    if not can_ask():
+        why = "\n".join((*problems, "confirmation is required, but there is no terminal to ask on"))
+        raise UsageError("usage.not_agreed", refused, why=why, do=do)
+    with live.paused():
+        is_confirmed = click.confirm(question, err=True)
+    if not is_confirmed:
+        why = "\n".join((*problems, "the answer was no"))
+        raise CancelledError("usage.not_agreed", refused, why=why, do=do)
+
+
+def prompt(question: str, **options: Any) -> Any:
+    """Ask for a value on stderr; `options` are those of `click.prompt`."""
+    with live.paused():
+        return click.prompt(question, err=True, **options)
+
+
+former.forward(__name__)

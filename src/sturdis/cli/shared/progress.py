@@ -1,112 +1,100 @@
-"""Progress on stderr: one line that is overwritten on a terminal, else a line for each change."""
+"""Shows the progress of long work on stderr.
+
+A terminal gets a spinner, or a bar with the rate and the time left. A log gets plain lines.
+"""
 
 import contextlib
-import math
-import shutil
-import sys
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Protocol
 
-import click
-
-from sturdis.access import debug_log
-from sturdis.cli.shared.output import Output, is_terminal, labelled
-from sturdis.text.pasteable import commands_last
-from sturdis.text.units import parse_duration, shortened, visible
+from sturdis import former
+from sturdis.cli.shared import live
+from sturdis.cli.shared.live import clear, spinner
+from sturdis.cli.shared.output import Output
+from sturdis.text.units import capitalized, human_bytes, lasting
 
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.progress import Progress
     from sturdis.model.aof.copying import CopyProgress
 
+__all__ = ["Show", "StageLine", "WaitingLine", "clear", "show", "show_copying", "spinner", "task"]
 
-class Seconds(click.FloatRange):
-    """A duration within a range: a number of seconds, or any form of `units.parse_duration`."""
-
-    name = "duration"
-    unit_seconds = 1.0
-    """The unit of a bare number, of the range, and of the result."""
-
-    def convert(
-        self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
-    ) -> float:
-        """Return the number."""
-        try:
-            number = float(value)
-        except ValueError:
-            try:
-                number = parse_duration(value) / self.unit_seconds
-            except ValueError as error:
-                self.fail(f"{error}.", parameter, ctx)
-        if not math.isfinite(number):
-            self.fail(f"{value!r} is not a duration.", parameter, ctx)
-        checked: float = super().convert(number, parameter, ctx)
-        return checked
+LOG_SECONDS = 10.0
+"""Time between two lines of a `task` where stderr is not a terminal."""
 
 
-class Days(Seconds):
-    """A duration within a range, where a bare number and the result are in days."""
+class Show(Protocol):
+    """A function like `show`."""
 
-    unit_seconds = 86_400.0
+    def __call__(self, text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+        """Show how far the work is."""
 
 
-@dataclass
-class LiveLine:
-    """A terminal's line that is overwritten."""
+def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+    """Show a step on a terminal, until the next step or the next output.
 
-    is_shown: bool = False
-
-    def show(self, text: str) -> None:
-        """Replace the line by `text`."""
-        # Lines of the debug log would be appended to it.
-        if debug_log.is_on():
-            return
-        width = shutil.get_terminal_size().columns - 1  # a longer line could not be overwritten
-        click.echo(f"\r{shortened(visible(text), width)}\x1b[K", nl=False, err=True)
-        self.is_shown = True
-
-    def end(self) -> None:
-        """Clear the line, if it is shown."""
-        if self.is_shown:
-            click.echo("\r\x1b[K", nl=False, err=True)
-            self.is_shown = False
+    Args:
+        text: What is happening, such as "Exporting". Keep it the same while the work goes on.
+        done: How much is done.
+        total: How much there is to do. If that is unknown, a spinner replaces the bar.
+        unit: What the numbers count: "bytes", or a plural such as "jobs".
+    """
+    live.show(live.Step(capitalized(text), done, total, unit))
 
 
 @contextlib.contextmanager
-def shown_meanwhile(text: str) -> Iterator[None]:
-    """Show a text on a terminal while the block runs."""
-    line = LiveLine()
-    if is_terminal(sys.stderr):
-        line.show(text)
-    try:
-        yield
-    finally:
-        line.end()
+def task(output: Output, text: str) -> Iterator[Show]:
+    """Show a spinner during the block, and yield a function like `show`.
+
+    Without a terminal, that function prints a line every `LOG_SECONDS`.
+    """
+    next_log = time.monotonic() + LOG_SECONDS
+
+    def log(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
+        nonlocal next_log
+        if time.monotonic() >= next_log:
+            next_log = time.monotonic() + LOG_SECONDS
+            output.aside(capitalized(text) + _amounts(done, total, unit))
+
+    with spinner(text):
+        yield show if live.is_available() else log
+
+
+def _amounts(done: float, total: float, unit: str) -> str:
+    if not (done or total):
+        return ""
+    amounts = [int(done), int(total)] if total else [int(done)]
+    if unit == "bytes":
+        return ": " + " of ".join(map(human_bytes, amounts))
+    return f": {' of '.join(f'{amount:,}' for amount in amounts)} {unit}".rstrip()
 
 
 @dataclass
 class StageLine:
     """Shows the current stage of a long operation.
 
-    A terminal gets one live line. Otherwise a line is printed when more than its numbers change.
+    Without a terminal, a line is printed whenever more than the stage's numbers change.
     """
 
     output: Output
     stage: str = ""
-    line: LiveLine = field(default_factory=LiveLine)
+    line: object = None
+    """Unused. The constructor keeps the arguments that were released."""
 
     def show(self, stage: str) -> None:
         """Show the current stage."""
         words = "".join(char for char in stage if not char.isdigit())
-        if is_terminal(sys.stderr):
-            self.line.show(stage)
+        if live.is_available():
+            show(stage)
         elif words != self.stage:
-            self.output.aside(stage)
+            self.output.aside(capitalized(stage))
         self.stage = words
 
     def end(self) -> None:
         """Clear the live line."""
-        self.line.end()
+        clear()
 
 
 @dataclass
@@ -116,33 +104,34 @@ class WaitingLine:
     output: Output
     warned: set[str] = field(default_factory=set)
     stage: str = ""
-    line: LiveLine = field(default_factory=LiveLine)
+    line: object = None
+    """Unused. The constructor keeps the arguments that were released."""
 
     def show(self, now: "Progress") -> None:
-        """Show the current stage, and each trouble once."""
-        for trouble in now.troubles:
-            if trouble.about not in self.warned:
-                self.warned.add(trouble.about)
-                self.end()
-                lines = (
-                    trouble.what, labelled("why:", trouble.why),
-                    labelled("do:", commands_last(trouble.do)),
-                )  # fmt: skip
-                self.output.warning("\n".join(lines))
-        text = f"{now.seconds:4.0f} s    {now.stage}"
-        if is_terminal(sys.stderr):
-            self.line.show(text)
+        """Show the current stage, and each new problem."""
+        for problem in now.troubles:
+            if problem.about not in self.warned:
+                self.warned.add(problem.about)
+                self.output.warning(problem.what, why=problem.why, do=problem.do)
+        text = f"{capitalized(now.stage)} ({lasting(now.seconds)})"
+        if live.is_available():
+            show(text)
         elif now.stage != self.stage:
             self.output.aside(text)
         self.stage = now.stage
 
     def end(self) -> None:
         """Clear the live line."""
-        self.line.end()
+        clear()
 
 
 def show_copying(step: "CopyProgress") -> None:
-    """Show the percentage of a file transfer, if stderr is a terminal."""
-    if is_terminal(sys.stderr):
-        share = f" {100 * step.done // step.total} %" if step.total else ""
-        click.echo(f"\r{step.doing}{share}\x1b[K\r", nl=False, err=True)
+    """Show the progress of a copy, a repair or a restore."""
+    # Nobody reports the end of such a step, and a full bar must not stay during what follows.
+    if 0 < step.total <= step.done:
+        clear()
+    else:
+        show(step.doing, step.done, step.total, step.unit)
+
+
+former.forward(__name__)

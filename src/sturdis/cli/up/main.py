@@ -11,7 +11,7 @@ from click.core import ParameterSource
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import show_copying, shown_meanwhile
+from sturdis.cli.shared.progress import show_copying, spinner
 from sturdis.errors import OK, UsageError
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
@@ -208,7 +208,7 @@ def _detached(output: Output, page: int | None) -> int:
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
-    with shown_meanwhile("starting"):
+    with spinner("starting"):
         started = background.start([*_typed_options(), *(["--json"] if output.json else [])])
     logger.debug("the background process logs to %s", background.log_file())
     if isinstance(started, background.NotStarted):

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Mapping
 import click
 from msgspec import structs
 
-from sturdis.cli.shared.output import Output, is_terminal, paint
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import is_terminal, paint
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import Notice
@@ -93,7 +94,7 @@ class _Progress:
             if share >= self._printed + PRINTED_STEP:
                 self._printed = share
                 size = units.human_bytes(total)
-                click.echo(f"sturdis: loading: {share} % of {size}", err=True)
+                click.echo(f"sturdis: loading: {share}% of {size}", err=True)
             return
         if self._bar is None:
             label = f"loading {units.human_bytes(total)}"
@@ -114,7 +115,7 @@ def _lines(notice: Notice) -> Iterator[str]:
         case supervisor.OfMember(member=member, notice=of_member):
             yield from (f"{member}: {line}" for line in _lines(of_member))
         case supervisor.Promoted(url=url, seconds=seconds):
-            after = f", {seconds:.1f} s after the last one ended" if seconds else ""
+            after = f", {seconds:.1f}s after the last one ended" if seconds else ""
             yield f"{url} is {paint('the master', 'green', sys.stderr)} now{after}"
         case supervisor.Elected(master=master, why=why, holdings=holdings):
             yield f"{master} starts as master: {why}"
@@ -126,7 +127,7 @@ def _lines(notice: Notice) -> Iterator[str]:
             yield f"{paint('cannot run', 'red', sys.stderr)}, the others go on: {what}"
             yield from why.splitlines()
         case supervisor.TooBusy(seconds=seconds):
-            yield f"killed, since it has not answered for over {seconds} s"
+            yield f"killed, since it has not answered for over {seconds}s"
             yield "if a script or command takes that long, raise failover.longestScriptSeconds"
         case GuardResult():
             yield from _repaired(notice)
@@ -138,17 +139,17 @@ def _sentence(notice: Notice) -> str:
     match notice:
         case supervisor.Ended(status=status, wait=wait, last_words=last_words):
             how = f"by signal {-status}" if status < 0 else f"with status {status}"
-            soon = f"in {wait:.0f} s" if wait else "now"
+            soon = f"in {wait:.0f}s" if wait else "now"
             # A killed server logs nothing: its last lines are about something else.
             lines = [] if status == -SIGKILL else last_words.splitlines()
             log = "".join(f"\n         {line}" for line in lines)
             return f"{paint('the server ended', 'red', sys.stderr)} {how}; restarting {soon}{log}"
         case supervisor.ServesAgain(seconds=seconds):
-            return f"the server serves {paint('again', 'green', sys.stderr)}, after {seconds:.2f} s"
+            return f"the server serves {paint('again', 'green', sys.stderr)}, after {seconds:.2f}s"
         case supervisor.Silent(seconds=seconds):
-            return f"the server has not answered for {seconds:.0f} s, restarting it"
+            return f"the server has not answered for {seconds:.0f}s, restarting it"
         case supervisor.Overdue(seconds=seconds):
-            return f"the server was not ready within {seconds:.0f} s, restarting it"
+            return f"the server was not ready within {seconds:.0f}s, restarting it"
         case supervisor.Answers(reply="+PONG"):
             return "the server answers PONG again"
         case supervisor.Answers(reply=reply):

@@ -300,7 +300,7 @@ def _compare(
     if faults or acknowledged is None or newest is None or newest.problems:
         return None, faults
     if acknowledged < end:
-        return end - acknowledged, [Fault("behind", f"a write is not stored after {seconds:.0f} s")]
+        return end - acknowledged, [Fault("behind", f"a write is not stored after {seconds:.0f}s")]
     if coverage.lacking:
         return end - _end_offset(newest), [Fault("behind", coverage.lacking)]
     return 0, []

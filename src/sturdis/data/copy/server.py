@@ -260,7 +260,7 @@ def _step(info: dict[str, str]) -> CopyProgress:
     done, total = (
         int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
     )
-    return CopyProgress("rewriting", done, total)
+    return CopyProgress("rewriting", done, total, "keys")
 
 
 def _as_text(reply: Reply) -> str:

@@ -494,7 +494,7 @@ def _sync_progress(follower: Observed, leader: Observed) -> str:
     if follower.info.get("master_sync_in_progress") == "1" and bytes_left > 0:
         return f"the target receives data: {human_bytes(bytes_left)} left"
     if follower.info.get("loading") == "1":
-        return f"the target loads data: {follower.info.get('loading_loaded_perc', '0')} %"
+        return f"the target loads data: {follower.info.get('loading_loaded_perc', '0')}%"
     replica = leader.replica(follower)
     if replica is None:
         return "the target connects to the source"
@@ -524,7 +524,7 @@ def _too_many_syncs(follower: MovingServer, leader: MovingServer) -> MigrateErro
 def _too_slow(leader: MovingServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
-        f"the other server did not catch up with {leader} within {HOLD_SECONDS:.0f} s",
+        f"the other server did not catch up with {leader} within {HOLD_SECONDS:.0f}s",
         why="writes would have had to wait for longer",
         do="clients stay where they were; run the same command again when there is less load",
     )

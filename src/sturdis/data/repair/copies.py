@@ -148,7 +148,7 @@ def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgres
         # a symlink to files that the repair changes would be no backup
         source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
         copied_bytes += _copy_entry(source, partial / relative, path)
-        tell(CopyProgress("copying", copied_bytes, total))
+        tell(CopyProgress("copying", copied_bytes, total, "bytes"))
     for folder in (partial, *(entry for entry in partial.rglob("*") if entry.is_dir())):
         local_files.sync_folder(folder)
 

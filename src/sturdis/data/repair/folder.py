@@ -440,7 +440,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 with self._open_source(source) as content, rights.of_owner(self.path):
                     copies.copy_verified(content, self.file(name))
                     copies.give_to_owner(self.path, self.file(name))
-                tell(CopyProgress("writing", number + 1, len(new)))
+                tell(CopyProgress("writing", number + 1, len(new), "files"))
             with rights.of_owner(self.path):
                 self._commit_manifest(manifest)
         self.settle()

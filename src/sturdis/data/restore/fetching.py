@@ -136,7 +136,7 @@ class Fetching:
                 for chunk in self._translator.snapshot(data):
                     translated.write(chunk)
                     done = min(translated.tell(), len(data))
-                    self._tell(CopyProgress("translating the snapshot", done, len(data)))
+                    self._tell(CopyProgress("translating the snapshot", done, len(data), "bytes"))
 
     def finish(self) -> Fetched:
         """Download the rest of the snapshot, and the stream up to the restore point."""
@@ -149,7 +149,9 @@ class Fetching:
                     increment.write(translator.stream(body))
                 else:
                     increment.write(without_transactions(body) if self._for_any_user else body)
-                self._tell(CopyProgress("fetching later writes", fetched.segments, total))
+                self._tell(
+                    CopyProgress("fetching later writes", fetched.segments, total, "segments")
+                )
         if translator is None:
             return fetched
         streams = translator.idempotent_streams()
@@ -162,7 +164,7 @@ class Fetching:
             for chunk in segments.read_snapshot(self._store, chain, place, self.record):
                 base.write(chunk)
                 done += len(chunk)
-                self._tell(CopyProgress("fetching the snapshot", done, self.record.size))
+                self._tell(CopyProgress("fetching the snapshot", done, self.record.size, "bytes"))
                 yield done
 
 

@@ -134,7 +134,7 @@ def _await_running(cluster: Cluster, ref: Ref) -> None:
             messages = (
                 condition["message"] for condition in conditions if condition.get("message")
             )
-            raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f} s have passed"))
+            raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f}s have passed"))
         clock.sleep(POLL_SECONDS)
     if pod is None:
         raise _not_started(cluster, ref, "it was deleted")

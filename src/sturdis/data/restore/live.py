@@ -234,7 +234,7 @@ class Copying:
                 if foreign_keys:  # a worker would take jobs whose data is not there yet
                     why = f"others have changed {foreign_keys} of its keys meanwhile"
                     raise in_use(self._address, why, "stopped workers and producers")
-                self._tell(CopyProgress("copying keys", log.count, total))
+                self._tell(CopyProgress("copying keys", log.count, total, "keys"))
         with signals.deferred():
             self._copy_functions()  # last and atomically, so that no function has to be undone
 

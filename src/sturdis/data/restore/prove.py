@@ -177,7 +177,7 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     seconds = STORED_SECONDS + status.patience(lease.read(store)) - status.STORED_WITHIN
     coverage = status.await_coverage(store, link, info, seconds)
     if (behind := place.offset - (coverage.acknowledged or 0)) > 0:
-        raise _behind(address, f"{behind} bytes were not stored within {seconds:.0f} s")
+        raise _behind(address, f"{behind} bytes were not stored within {seconds:.0f}s")
     # Equal counts would hide a store that ends early, and a server that has lost its keys.
     shrunk = shrinkage.find(store, coverage.chains) if with_losses else None
     losses = (f"{shrunk}: {shrunk.advice(str(store), str(link.address))}",) if shrunk else ()

@@ -208,7 +208,7 @@ class _LiveServer:
                 transfer.select(db, spare)
                 for keys in transfer.batches():
                     transfer.copy(keys)
-                    tell(CopyProgress("copying keys", log.count, total))
+                    tell(CopyProgress("copying keys", log.count, total, "keys"))
                     next(pace)
 
     def swap_in(self, planned: Swap, source: Link) -> str | None:
@@ -296,7 +296,7 @@ class _LiveServer:
         if stored is None:
             raise self._not_archived("no archiver follows the server")
         if stored < offset:
-            late = f"{offset - stored} bytes were not stored within {ARCHIVED_SECONDS:.0f} s"
+            late = f"{offset - stored} bytes were not stored within {ARCHIVED_SECONDS:.0f}s"
             raise self._not_archived(late)
 
     def _not_archived(self, why: str) -> ArchiveError:

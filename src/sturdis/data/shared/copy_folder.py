@@ -138,7 +138,7 @@ class CopyFolder:
             for path in sources:
                 for size in _write_file(self._source.read(path), self.parts / path.name):
                     done += size
-                    tell(CopyProgress("copying", done, max(done, total)))
+                    tell(CopyProgress("copying", done, max(done, total), "bytes"))
             checked = [
                 self._check(item, last=item is manifest.loaded[-1]) for item in manifest.loaded
             ]

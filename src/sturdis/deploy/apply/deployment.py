@@ -424,7 +424,7 @@ class Deployment:
             if elapsed > seconds:
                 raise Progress(elapsed, "no cause was seen", problems).overdue(
                     "cluster.not_serving",
-                    f"{stage} after {seconds:g} s",
+                    f"{stage} after {seconds:g}s",
                     self.cluster.commands.kubectl("get", "pods,events"),
                 )
             self._waiting(Progress(elapsed, stage, timer.lasting(problems, elapsed)))
@@ -541,7 +541,7 @@ def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
             return
     raise ClusterError(
         "cluster.lost",
-        f"{ref} was deleted and still exists after {GONE_SECONDS:.0f} s",
+        f"{ref} was deleted and still exists after {GONE_SECONDS:.0f}s",
         why="a finalizer blocks it, or the garbage collector does not run",
         do=f"{cluster.commands.kubectl('get', str(ref), '-o', 'yaml')}    shows its finalizers",
     )

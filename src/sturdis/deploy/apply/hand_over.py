@@ -149,7 +149,7 @@ class Group:
         commands = self._cluster.commands
         return ClusterError(
             "cluster.not_serving",
-            f"{metadata.pod_name(self._spec)} was not made master in {HAND_OVER_SECONDS:.0f} s; "
+            f"{metadata.pod_name(self._spec)} was not made master in {HAND_OVER_SECONDS:.0f}s; "
             "no object was changed",
             why=why,
             do=f"{commands.kubectl('get', 'pods')}    when all are ready, run this again; to keep "

@@ -238,6 +238,6 @@ def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None])
     if isinstance(state, Progress):
         raise state.overdue(
             "cluster.not_serving",
-            f"statefulset/{live.spec.name} is applied and is not ready after {seconds:g} s",
+            f"statefulset/{live.spec.name} is applied and is not ready after {seconds:g}s",
             commands.kubectl("get", "pods,pvc,events"),
         )

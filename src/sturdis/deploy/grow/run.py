@@ -179,7 +179,7 @@ def _wait(
     if isinstance(state, Progress):
         error = state.overdue(
             "cluster.not_grown",
-            f"the claim requests {growth.size}, and its volume has not grown after {seconds:g} s",
+            f"the claim requests {growth.size}, and its volume has not grown after {seconds:g}s",
             commands.kubectl("get", "pvc,events"),
         )
         error.do += f"; then {commands.sturdis('grow')}    continues from here"
@@ -193,7 +193,7 @@ def _kept_pod(live: Deployment | Member, growth: GrowPlan) -> Manifest | None:
             return state.pod
     raise ClusterError(
         "cluster.not_serving",
-        f"the new StatefulSet does not own its pod after {TAKEN_OVER_SECONDS:.0f} s",
+        f"the new StatefulSet does not own its pod after {TAKEN_OVER_SECONDS:.0f}s",
         why="the StatefulSet controller did not react",
         do=growth.commands.kubectl("get", "statefulsets,pods,events"),
     )

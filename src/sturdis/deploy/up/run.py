@@ -126,7 +126,7 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
     if state.reason is EndReason.NOT_READY:
         return ServerError(
             "server.not_ready",
-            f"the server did not answer PONG within {limits.start:.0f} s",
+            f"the server did not answer PONG within {limits.start:.0f}s",
             why=last_words,
             do=f"raise memory.limit in the spec, which also raises this time limit, then "
             f"{sturdis()} up",

@@ -133,7 +133,7 @@ class BrokenDeployment:
         describe = self.cluster.commands.kubectl("describe", "pod", ref.name)
         raise DrillError(
             "drill.not_served",
-            f"{ref} did not serve within {seconds:.0f} s",
+            f"{ref} did not serve within {seconds:.0f}s",
             why="a new pod, or a new server in it, has to be Ready after the fault",
             do=f"{describe}    says what it waits for",
         )

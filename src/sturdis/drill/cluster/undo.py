@@ -63,7 +63,7 @@ def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
             return
     raise ClusterError(
         "cluster.node",
-        f"node {node} is not back after {seconds:.0f} s",
+        f"node {node} is not back after {seconds:.0f}s",
         why="it does not report that it is Ready",
         do=f"turn it on, then: {sturdis()} drill undo",
     )
@@ -131,7 +131,7 @@ class LastInfo(AbstractContextManager["LastInfo"]):
             raise DrillError(
                 "drill.hook_failed",
                 "the hook `kill` succeeded, and the server still runs",
-                why=f"it still answers after {seconds:.0f} s",
+                why=f"it still answers after {seconds:.0f}s",
                 do="have it kill process 1 of {container-id} with SIGKILL, on {node}",
             )
         return self._last

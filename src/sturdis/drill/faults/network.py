@@ -256,7 +256,7 @@ class ClientStormFault(RigFault):
             self._clients.close()
         if not wait_for(self._accepts, min(seconds, SERVED_WITHIN)):
             what = "the server accepts no client after the storm"
-            raise not_served(f"not within {SERVED_WITHIN:g} s", what)
+            raise not_served(f"not within {SERVED_WITHIN:g}s", what)
         self.counts["rejected_connections"] = int(self.rig.info().get("rejected_connections", "0"))
         return super().undo(number, seconds)
 

@@ -162,7 +162,7 @@ class RigFault:
             shutil.rmtree(files)
             shutil.move(copy / guard.FOLDER, files)  # the data may be on a disk of its own
         except subprocess.TimeoutExpired as error:
-            raise _not_repaired(copy, f"the repair did not end within {seconds:g} s") from error
+            raise _not_repaired(copy, f"the repair did not end within {seconds:g}s") from error
         except OSError as error:
             raise _not_repaired(copy, str(error)) from error
         if self.rig.shim is not None:
@@ -221,7 +221,7 @@ def require(
         DrillError: `drill.not_served`: it did not within `seconds`.
     """
     if not wait_for(condition, seconds, every=every):
-        raise not_served(f"it did not happen within {seconds:g} s", f"the drill waited for {what}")
+        raise not_served(f"it did not happen within {seconds:g}s", f"the drill waited for {what}")
 
 
 def jobs_written(rig: Rig) -> set[str]:

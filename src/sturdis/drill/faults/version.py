@@ -188,7 +188,7 @@ def up(server: str, data: Path) -> str:
         )  # fmt: skip
     except subprocess.TimeoutExpired as error:
         what = f"sturdis up neither served nor refused {data}"
-        raise not_served(f"not within {UP_ENDS_WITHIN:g} s", what) from error
+        raise not_served(f"not within {UP_ENDS_WITHIN:g}s", what) from error
     if code := ERROR.search(result.stderr):
         return code[1]
     return f"status {result.returncode}" if result.returncode else ""

@@ -127,7 +127,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         try:
             status = self._process.wait(END_SECONDS)
         except subprocess.TimeoutExpired as error:
-            raise self._failure(f"it did not end within {END_SECONDS:.0f} s") from error
+            raise self._failure(f"it did not end within {END_SECONDS:.0f}s") from error
         if status:
             raise self._failure(f"it ended with status {status}")
 
@@ -154,7 +154,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         try:
             received = self._output_lines.get(timeout=seconds)
         except Empty as error:
-            raise self._failure(f"it was not {word.decode()} within {seconds:.0f} s") from error
+            raise self._failure(f"it was not {word.decode()} within {seconds:.0f}s") from error
         if received != word:
             raise self._failure("it ended by itself")
 

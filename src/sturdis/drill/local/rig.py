@@ -187,7 +187,7 @@ class Rig(AbstractContextManager["Rig"]):
         deadline = time.monotonic() + seconds
         while not self._serves():
             if time.monotonic() > deadline:
-                raise not_served(f"not within {seconds:.0f} s: {self.log_end()}")
+                raise not_served(f"not within {seconds:.0f}s: {self.log_end()}")
             if (status := self._status_within(POLL_SECONDS)) is not None:
                 raise not_served(f"it ended with status {status}: {self.log_end()}")
         at = CLOCK.now()

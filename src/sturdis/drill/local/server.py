@@ -222,7 +222,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             if time.monotonic() > deadline:
                 if serves:
                     raise _not_ours(self._address, pid)
-                raise _not_served(f"not within {seconds:.0f} s after kill {number}")
+                raise _not_served(f"not within {seconds:.0f}s after kill {number}")
             CLOCK.wait(POLL_SECONDS)
 
 

@@ -94,7 +94,7 @@ def _measure(
     if not done:
         last_line = (folder / "load.log").read_text(errors="replace").strip().splitlines()[-1:]
         raise _not_measured(
-            server, ": ".join((f"no job was completed in {SECONDS:.0f} s", *last_line))
+            server, ": ".join((f"no job was completed in {SECONDS:.0f}s", *last_line))
         )
     return Benchmark(str(server), done, data_bytes, _processor(link) - before)
 

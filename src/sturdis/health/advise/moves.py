@@ -111,7 +111,7 @@ def judge(
         among = "" if coverage.is_complete else " in the queues that were found"
         return Verdict(
             None,
-            f"no job was added or finished in {load.seconds:.0f} s{among}, so this says nothing of "
+            f"no job was added or finished in {load.seconds:.0f}s{among}, so this says nothing of "
             "a busy hour: run it in one, or for longer with --seconds",
         )
     options = helping(found, is_cluster=coverage.nodes > 1)

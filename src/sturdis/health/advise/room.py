@@ -128,13 +128,13 @@ def _processor(load: Workload) -> Room:
     if load.processor is None:
         return Room("processor", None, "INFO does not report CPU time")
     used = max(load.processor, load.lasting or 0.0, load.in_scripts)
-    evidence = f"{100 * load.processor:.1f} % of the one core that runs commands"
+    evidence = f"{100 * load.processor:.1f}% of the one core that runs commands"
     if load.threads > 1:
-        evidence = f"{100 * load.processor:.1f} % of one core, in {load.threads} threads together"
+        evidence = f"{100 * load.processor:.1f}% of one core, in {load.threads} threads together"
     if used == load.lasting:
-        evidence += f"; {100 * used:.1f} % since its start, which counts here"
+        evidence += f"; {100 * used:.1f}% since its start, which counts here"
     elif used > load.processor:
-        evidence += f"; scripts took {100 * used:.1f} % of the time"
+        evidence += f"; scripts took {100 * used:.1f}% of the time"
     # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
     least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
     if least < COMFORTABLE <= most:
@@ -156,7 +156,7 @@ def _restart(info: Mapping[str, str], downtime: float) -> Room:
 def _fork(info: Mapping[str, str]) -> Iterator[Room]:
     """Yield the headroom of the fork pause, if the server has ever forked."""
     if fork_seconds := _numbers(info)("latest_fork_usec") / 1e6:
-        evidence = f"the last fork blocked all clients for {1000 * fork_seconds:.1f} ms"
+        evidence = f"the last fork blocked all clients for {1000 * fork_seconds:.1f}ms"
         yield Room("fork", _ratio(FORK_SECONDS, fork_seconds), evidence)
 
 

@@ -65,8 +65,8 @@ def _core(load: Workload) -> Iterator[Tip]:
         return
     yield Tip(
         "processor",
-        f"scripts ran for {100 * load.in_scripts:.0f} % of the time, but the server had a core for "
-        f"only {100 * used:.0f} %: it waits for one",
+        f"scripts ran for {100 * load.in_scripts:.0f}% of the time, but the server had a core for "
+        f"only {100 * used:.0f}%: it waits for one",
         "give it a core of its own: fewer programs on its machine, or a higher CPU limit for its "
         "pod, or none",
     )
@@ -100,8 +100,8 @@ def _scripts(load: Workload) -> Iterator[Tip]:
 
 def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     slow: Sequence[str] = [
-        f"{command.name} takes {command.milliseconds_each:.0f} ms, {command.calls} times in "
-        f"{load.seconds:.0f} s"
+        f"{command.name} takes {command.milliseconds_each:.0f}ms, {command.calls} times in "
+        f"{load.seconds:.0f}s"
         for command in load.mix
         if command.milliseconds_each >= SLOW_MILLISECONDS and command.name != "info"
     ]
@@ -129,7 +129,7 @@ def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     )
     yield Tip(
         "processor",
-        f"{100 * load.system / used:.0f} % of its time goes into reading from clients and writing "
+        f"{100 * load.system / used:.0f}% of its time goes into reading from clients and writing "
         "to them",
         saving_first(do, facts.commands),
     )

@@ -232,7 +232,7 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
         seconds += status.LONGEST_EVERY
     if stored is None or stored >= end:
         return ()
-    return (f"{end - stored} bytes are not stored after {seconds:.0f} s",)
+    return (f"{end - stored} bytes are not stored after {seconds:.0f}s",)
 
 
 def _is_heard_from(link: Link) -> bool:

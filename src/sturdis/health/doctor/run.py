@@ -552,7 +552,7 @@ def _follow(
         raise state.overdue(
             "cluster.not_serving",
             f"node {plan.node} is declared off, but {plan.pod_name} is not serving on another one "
-            f"after {plan.seconds:.0f} s",
+            f"after {plan.seconds:.0f}s",
             commands.kubectl("get", "pods,pvc,events"),
         )
     return _node_of(state)

@@ -97,7 +97,7 @@ def conclude(
         errors = ", ".join(sorted(refused))
         why = f"the server refuses writes ({errors}), and a restart of workers changes nothing"
         return Verdict(name, State.UNKNOWN, why, exists=True)
-    why = f"{_jobs(last.snapshot.waiting)} waiting, and none was taken in {seconds:.0f} s"
+    why = f"{_jobs(last.snapshot.waiting)} waiting, and none was taken in {seconds:.0f}s"
     release = last.snapshot.release
     known = releases.defects(release, by_sentinels=False)
     upgrade = f", and upgrade BullMQ {release} to {known[0].better}" if known else ""

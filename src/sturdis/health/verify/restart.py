@@ -43,7 +43,7 @@ class RestartPlan(Struct, frozen=True):
             "     sturdis:verify\n"
             f"  2. {self.how},\n"
             "     and clients wait or fail meanwhile\n"
-            f"  3. wait up to {self.seconds:.0f} s until it serves, read the marker, and remove it"
+            f"  3. wait up to {self.seconds:.0f}s until it serves, read the marker, and remove it"
         )
 
 
@@ -104,7 +104,7 @@ def restart_server(
         return refused
     while not _is_replaced(address, old_id):
         if time.monotonic() - ended > seconds:
-            return Refused(f"the server did not come back within {seconds:.0f} s")
+            return Refused(f"the server did not come back within {seconds:.0f}s")
         clock.sleep(RETRY_SECONDS)
     downtime = (time.monotonic() - ended) * 1000
     return Restarted(marker, written, _take_marker(address, marker), downtime)

@@ -22,12 +22,14 @@ class AofLocation(Struct, frozen=True):
 
 
 class CopyProgress(Struct, frozen=True):
-    """Progress of a copy: in keys during the rewrite, in bytes while copying."""
+    """Progress of a copy, a repair or a restore."""
 
     doing: str
     done: int
     total: int
     """0 if unknown."""
+    unit: str = ""
+    """What the numbers count: "bytes", or a plural such as "keys"."""
 
 
 class Copied(Struct, frozen=True):

@@ -51,7 +51,7 @@ _SENTINELS = "after Sentinels did not answer for a moment, workers may never fet
 DEFECTS: Sequence[Defect] = (
     Defect(
         (6, 0, 7), (6, 3, 3), "6.3.3",
-        "after Redis was away for more than 6 s, workers never fetch a job again", "bullmq#4585",
+        "after Redis was away for more than 6s, workers never fetch a job again", "bullmq#4585",
     ),
     Defect((6, 0, 0), (6, 0, 7), "6.3.3", _RESET, "bullmq#4479"),
     Defect((5, 81, 3), (5, 81, 5), "5.81.5", _RESET, "bullmq#4479"),

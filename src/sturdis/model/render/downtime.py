@@ -53,5 +53,5 @@ def switch_notice(spec: Spec) -> str:
 def _restart(spec: Spec) -> str:
     rate = liveness.LOAD_BYTES_PER_SECOND
     longest = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
-    per_second = units.human_bytes(rate)
+    per_second = units.rounded_quantity(rate)
     return f"about {RESTART_SECONDS} s, plus 1 s per {per_second} of data ({longest} s if full),"

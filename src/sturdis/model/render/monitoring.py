@@ -284,7 +284,7 @@ def _memory(spec: Spec, where: str) -> Iterator[Alert]:
         "warning",
         f"{where} uses more than {percent} % of maxmemory",
         "Used: {{ $value | humanizePercentage }} of maxmemory, which is "
-        f"{units.human_bytes(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
+        f"{units.rounded_quantity(specs.maxmemory(spec))} in the spec. At 100 % every new job is "
         "refused.",
     )
     yield Alert(

@@ -419,7 +419,7 @@ def _refuse_unstartable(spec: Spec, name: str) -> None:
         raise UsageError(
             "usage",
             "this spec has too little memory for Dragonfly",
-            why=f"it does not start with a maxmemory below {units.human_bytes(LEAST_MEMORY)}",
+            why=f"it does not start with a maxmemory below {units.rounded_quantity(LEAST_MEMORY)}",
             do="memory: {limit: 512Mi} in the spec, or more",
         )
     if name.startswith("dfly-"):

@@ -128,7 +128,7 @@ _PING_COMMENTS = {
 
 
 def _with_maxmemory_comment(argument: re.Match[str]) -> str:
-    size = units.human_bytes(int(argument["bytes"]))
+    size = units.rounded_quantity(int(argument["bytes"]))
     comment = f"maxmemory is {size}. By default it is {MAXMEMORY_PERCENT}% of the memory limit."
     return f"{argument['indent']}# {comment}\n{argument[0]}"
 

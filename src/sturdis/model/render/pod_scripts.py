@@ -17,7 +17,7 @@ from sturdis.model.render import metadata, redis_conf, sentinel_conf
 from sturdis.model.render.redis_conf import User
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
-from sturdis.text import units
+from sturdis.text.units import rounded_quantity
 
 REFUSALS = (
     "access.no_password",
@@ -456,8 +456,8 @@ def queue_script(spec: Spec) -> str:
         raise SpecError(
             "spec.invalid",
             f"monitoring.queues: {len(spec.monitoring.queues)} names are too long",
-            why=f"the script for them has {units.human_bytes(len(script))}, and the maximum is "
-            f"{units.human_bytes(MOST_BYTES)}",
+            why=f"the script for them has {rounded_quantity(len(script))}, and the maximum is "
+            f"{rounded_quantity(MOST_BYTES)}",
             do="name fewer queues: only those whose depth should raise an alert",
         )
     return script

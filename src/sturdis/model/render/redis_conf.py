@@ -14,7 +14,7 @@ from sturdis.model import liveness
 from sturdis.model import spec as specs
 from sturdis.model.render import metadata
 from sturdis.model.servers import TLS_PORT
-from sturdis.text import units
+from sturdis.text.units import rounded_quantity
 
 SHUTDOWN_TIMEOUT = 10
 """Seconds that a SIGTERM waits for lagging replicas; the server's default."""
@@ -240,7 +240,7 @@ def _memory(spec: specs.Spec) -> Iterator[Directive]:
     yield Directive(
         "maxmemory",
         (str(data),),
-        f"{units.human_bytes(data)} of data in a limit of {units.human_bytes(limit)}: the rest is "
+        f"{rounded_quantity(data)} of data in a limit of {rounded_quantity(limit)}: the rest is "
         "for copy-on-write during a rewrite. Without maxmemory the server would grow until the "
         "kernel kills it.",
         "docs/decisions/persistence.md#memory-limit; spec memory.limit, memory.maxmemory",

@@ -259,7 +259,7 @@ class Pod(Section, frozen=True):
             description="Seconds until the pod is evicted from a node that is not ready, so that "
             "Longhorn can move it. This is no fencing: on a node that is only cut off, the old "
             "server acknowledges jobs that are then lost (docs/failures.md). Default none: "
-            "Kubernetes waits 300 s."
+            "Kubernetes waits 300s."
         ),
     ] = None
 
@@ -294,9 +294,9 @@ class Memory(Section, frozen=True):
     maxmemory: Annotated[
         Bytes | None,
         Meta(
-            description="Bytes of data at which writes are refused, at least 4Mi. Default: 60 % of "
+            description="Bytes of data at which writes are refused, at least 4Mi. Default: 60% of "
             "the limit, since a rewrite needs the rest for copy-on-write "
-            "(docs/decisions/persistence.md); more than 90 % is rejected."
+            "(docs/decisions/persistence.md); more than 90% is rejected."
         ),
     ] = None
     maxmemory_policy: Annotated[
@@ -316,7 +316,7 @@ class Persistence(Section, frozen=True):
         Meta(
             description="When the append-only file is forced to disk. Default everysec: a kill "
             "loses nothing unless an fsync is running; then, and at a power cut, it loses at most "
-            "2 s of writes, or the longest fsync plus 1 s. `always`: every write waits for the "
+            "2s of writes, or the longest fsync plus 1s. `always`: every write waits for the "
             "disk (docs/decisions/persistence.md)."
         ),
     ] = "everysec"

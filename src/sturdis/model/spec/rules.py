@@ -26,6 +26,7 @@ from sturdis.model.spec import (
 from sturdis.model.spec.proxy import Proxy
 from sturdis.model.spec.yaml_lines import Path
 from sturdis.text import units
+from sturdis.text.units import rounded_quantity
 
 SMALLEST_LIMIT = 32 << 20
 """Lowest memory limit, in bytes: twice what an empty server needed for a `verify` and a rewrite.
@@ -112,7 +113,7 @@ def _memory(spec: Spec) -> Iterator[Broken]:
     elif limit < SMALLEST_LIMIT:
         yield Broken(
             LIMIT,
-            f"{units.human_bytes(limit)} is too little: an empty server needs up to 15Mi for a "
+            f"{rounded_quantity(limit)} is too little: an empty server needs up to 15Mi for a "
             "rewrite, without any data; use at least 32Mi",
         )
     elif data > limit:
@@ -120,15 +121,15 @@ def _memory(spec: Spec) -> Iterator[Broken]:
     elif data * 100 > limit * MOST_PERCENT:
         yield Broken(
             at_fault,
-            f"{units.human_bytes(data)} is {data * 100 / limit:.1f} % of the limit: a rewrite "
-            "would run out of memory, and the kernel would kill the server; use 60 %, and at most "
-            "90 %",
+            f"{rounded_quantity(data)} is {data * 100 / limit:.1f}% of the limit: a rewrite "
+            "would run out of memory, and the kernel would kill the server; use 60%, and at most "
+            "90%",
             (LIMIT,),
         )
     elif data < SMALLEST_MAXMEMORY:
         yield Broken(
             at_fault,
-            f"{units.human_bytes(data)} is too little: an empty server uses up to 2.2Mi; use at "
+            f"{rounded_quantity(data)} is too little: an empty server uses up to 2.2Mi; use at "
             "least 4Mi",
             (LIMIT,),
         )
@@ -142,7 +143,7 @@ def _storage(spec: Spec) -> Iterator[Broken]:
     if size < minimum:
         yield Broken(
             SIZE,
-            f"{units.human_bytes(size)} is too small for a maxmemory of {units.human_bytes(data)}: "
+            f"{rounded_quantity(size)} is too small for a maxmemory of {rounded_quantity(data)}: "
             f"the base, an increment and the next base must fit on it together{extra_need}; "
             f"use at least {_rounded_up(minimum)}",
             (MAXMEMORY, LIMIT),

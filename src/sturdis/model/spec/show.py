@@ -86,7 +86,9 @@ def _comment(text: str, indent: str) -> list[str]:
 
 
 _DERIVED: Mapping[Path, Callable[[Spec], str]] = {
-    ("memory", "maxmemory"): lambda spec: f"which is {units.human_bytes(specs.maxmemory(spec))}",
+    ("memory", "maxmemory"): lambda spec: (
+        f"which is {units.rounded_quantity(specs.maxmemory(spec))}"
+    ),
     ("engine", "image"): lambda spec: f"which is {specs.engine_image(spec)}",
 }
 """The effective values of keys that are derived from others by default."""

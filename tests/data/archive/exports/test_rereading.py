@@ -217,7 +217,7 @@ def test_without_psubscribe_the_backup_of_bull_says_what_it_can_lose(server, app
     server.call("ACL", "SETUSER", "r", "on", ">pw", "~*", "+@all", "-psubscribe")
     site = Journaled(server.port, tmp_path / "store", f"redis://r:pw@{LOOPBACK}:{server.port}")
     with site.running():
-        assert "until the next export, every 60 s" in site.next(Missed).what
+        assert "until the next export, every 60s" in site.next(Missed).what
     record = site.newest()
     assert (record.is_journaled, record.every_ms) == (False, 60_000)
 

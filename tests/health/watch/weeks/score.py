@@ -66,9 +66,7 @@ def trial(application, seed, weeks=WEEKS):
                 if incident.start <= at < incident.end + 12 * HOUR and (at, alarm.id) not in anyway
             ]
             delay = own[0][0] - incident.start if own and own[0][0] < incident.end + 15 else None
-            texts = [
-                f"{at - incident.start:.0f} min: {alarm.what}: {alarm.seen}" for at, alarm in own
-            ]
+            texts = [f"{at - incident.start:.0f}m: {alarm.what}: {alarm.seen}" for at, alarm in own]
             incidents.append(Told(incident, delay, texts, queue))
     return Score(false_alarms, incidents, entries)
 

@@ -16,9 +16,9 @@ from tests.health.watch.weeks.traffic import (
     office_hours,
 )
 
-FAILING = {"20 % fail": 0.2, "30 % fail": 0.3, "all fail": 1, "name fails": 1, "rare job fails": 1}
+FAILING = {"20% fail": 0.2, "30% fail": 0.3, "all fail": 1, "name fails": 1, "rare job fails": 1}
 SLOWING = ("jobs slower", "workers slower")
-ANYWHERE = ["20 % fail", "30 % fail", "all fail", "workers gone", "producer gone", *SLOWING]
+ANYWHERE = ["20% fail", "30% fail", "all fail", "workers gone", "producer gone", *SLOWING]
 
 BUG = "TypeError: cannot read properties of undefined"
 

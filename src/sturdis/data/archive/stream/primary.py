@@ -88,7 +88,7 @@ def lost_master(info: Mapping[str, str]) -> str:
         return f"the server is a replica, and its link to the master {master} is down"
     silent = replies.number(info, "master_last_io_seconds_ago")
     if silent > QUIET_SECONDS:
-        return f"the server is a replica, and its master {master} has been silent for {silent} s"
+        return f"the server is a replica, and its master {master} has been silent for {silent}s"
     return ""
 
 
@@ -281,7 +281,7 @@ class Primary(AbstractContextManager["Primary"]):
         if why:
             self._unread = self.receive(1.0)  # a PING may have been sent just now
             if not self._unread:
-                raise self._lost(f"the replication link was silent for {silence:.0f} s, {why}")
+                raise self._lost(f"the replication link was silent for {silence:.0f}s, {why}")
 
     def acknowledge(self, offset: int) -> None:
         """Send REPLCONF ACK for an offset.
@@ -320,7 +320,7 @@ class Primary(AbstractContextManager["Primary"]):
                 raise self._lost("it was asked to stop")
             if received := self.receive(LOOK_SECONDS):
                 return received
-        raise self._lost(f"the server was silent for {SYNC_SECONDS:.0f} s")
+        raise self._lost(f"the server was silent for {SYNC_SECONDS:.0f}s")
 
     def _lost(self, why: str) -> TargetError:
         return link_errors.connection_lost(self._address, why)

@@ -145,7 +145,7 @@ class Monitor:
         if self._has_ended and not is_port_free(self.master):
             return "the master was lost, and another program took its port"
         if time.monotonic() - lost > PATIENCE:
-            return f"the master was lost, and the sentinels promoted none within {PATIENCE:.0f} s"
+            return f"the master was lost, and the sentinels promoted none within {PATIENCE:.0f}s"
         return ""
 
     def kill_silent(self) -> None:

@@ -85,7 +85,7 @@ def _reads_ahead(worker: Client) -> bool:
 
 
 BLOCKS_FOR = (
-    "An idle worker waits for a reply for drainDelay (5 s), and for up to 10 s if there are "
+    "An idle worker waits for a reply for drainDelay (5s), and for up to 10s if there are "
     "delayed jobs."
 )
 
@@ -244,7 +244,7 @@ def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
     who = _named({job.worker for job in instant}) if is_named else "one of its workers"
     yield (
         f"{queue.name}: {len(instant)} recent jobs named {printable(instant[0].name)} completed at "
-        f"once, and {len(worked)} took about {1000 * median(map(_duration, worked)):.0f} ms. If "
+        f"once, and {len(worked)} took about {1000 * median(map(_duration, worked)):.0f}ms. If "
         f"jobs complete without effect, {who} has an empty or outdated processor; workers are "
         f"connected from {some(set(hosts)) or 'nowhere'}"
     )

@@ -111,7 +111,7 @@ def _recovery(
         return Severity.SERIOUS, why, "unless they have only just started, restart the workers"
     if workers or (mark is not None and activity.has_unnamed_clients):
         why = (
-            f"A worker finds them within two checks ({CHECK_SECONDS} s each). It runs them "
+            f"A worker finds them within two checks ({CHECK_SECONDS}s each). It runs them "
             "again, or fails those that exceed its maxStalledCount: at the second stall by "
             "default, and at the first if that is 0, as in n8n. With removeOnFail they are then "
             "gone."

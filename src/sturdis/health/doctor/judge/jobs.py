@@ -250,7 +250,7 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         "scripts.failing",
         Severity.SERIOUS if after > before else Severity.MINOR,
         "Lua scripts fail on the server" if after > before else "Lua scripts have failed earlier",
-        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f} s",
+        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f}s",
         f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
         f"{commands.sturdis('queues check')}    names keys that do not belong\n"
         "the log of workers and producers may have the message; run one release everywhere",
@@ -423,7 +423,7 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
         "clients.churn",
         Severity.MINOR,
         "clients reconnect all the time",
-        f"{ended} connections were closed and reopened within {activity.seconds:.1f} s",
+        f"{ended} connections were closed and reopened within {activity.seconds:.1f}s",
         "An application creates a Queue per request, a probe runs without a pause, or workers keep "
         "losing their connection. Each connection costs a handshake, and over TLS much more.",
         "create one Queue and keep it\n"
@@ -452,7 +452,7 @@ def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
             Severity.MINOR,
             "one host holds many idle connections",
             f"{count} of {len(clients)} connections are from {host}, have no name, and have been "
-            f"idle for {LEAK_IDLE} s",
+            f"idle for {LEAK_IDLE}s",
             "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
             "growing, an application creates a Queue per request and never closes it.",
             "create one Queue and keep it\n"

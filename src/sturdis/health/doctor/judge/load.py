@@ -238,7 +238,7 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         "workers ask for jobs without a pause",
         f"{rate:.0f} fetches a second found no job, and the server used {cpu_share(load):.0%} of a "
         f"core; the workers of {some(map(str, restless)) or 'some queue'} never wait for a second",
-        f"An idle worker should ask every 5 s: a new job wakes it at once. {possible(causes)}",
+        f"An idle worker should ask every 5s: a new job wakes it at once. {possible(causes)}",
         f"remove drainDelay, or set it to 5 or more\n{OTHERWISE}\n"
         "synchronize the workers' clocks, and run the same release everywhere",
     )
@@ -264,7 +264,7 @@ def _costly(
         return None
     evidence = (
         f"the server used {share:.0%} of a core; {name.upper()} ran {calls / load.seconds:.0f} "
-        f"times a second, for {1000 * seconds / calls:.1f} ms each"
+        f"times a second, for {1000 * seconds / calls:.1f}ms each"
     )
     logged = [entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS]
     queue = next(filter(None, (_queue_of(entry, activity) for entry in logged)), None)
@@ -325,7 +325,7 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
         evidence = (
             f"{f'{queue}: ' if queue else ''}{len(entries)} slow commands, the last one "
             f"{lasting(entries[0].age)} ago; {printable(worst.command.upper())} from "
-            f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f} s"
+            f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f}s"
         )
         diagnosis = _diagnosis(
             "single commands block the server", evidence, feature, queue, commands

@@ -127,8 +127,8 @@ def _hung(
     )
     severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
     if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
-        evidence += f"; the server started {uptime} s ago"
-        severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS} s, {do}"
+        evidence += f"; the server started {uptime}s ago"
+        severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS}s, {do}"
     return Diagnosis(
         "clients.hung",
         severity,
@@ -193,7 +193,7 @@ def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
         Severity.SERIOUS,
         f"node {name} does not answer, so pod {_pod_name(deployment)} cannot be examined",
         f"the API server answers, but cannot reach the node's kubelet: {deployment.kubelet_error}",
-        "The node may have crashed just now: Kubernetes notices that after 40 to 50 s. Or only its "
+        "The node may have crashed just now: Kubernetes notices that after 40 to 50s. Or only its "
         "kubelet is down or cut off, and the server still runs.",
         f"{CHECK_MACHINE}\nin a minute, {deployment.commands.sturdis('doctor')}    says how to "
         "move the pod if the node has stopped reporting. If it still reports, open the way from "
@@ -312,7 +312,7 @@ class NodeOffPlan:
             pod = f"leave pod {self.pod_name}, which is not on that node"
         return (
             f"doctor --node-is-off does this for {self.target}:\n  1. {taint}\n  2. {pod}\n  3. "
-            f"wait up to {self.seconds:.0f} s until it serves on another node\nKnown of "
+            f"wait up to {self.seconds:.0f}s until it serves on another node\nKnown of "
             f"{self.node}: {self.evidence}\nOnly you can know that it is off. If its server is "
             "still running, two servers write to one volume, and acknowledged jobs are lost."
         )

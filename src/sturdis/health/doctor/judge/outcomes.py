@@ -299,7 +299,7 @@ def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Com
 
 
 STALLING = (
-    "A job stalls when its lock is not renewed within lockDuration (30 s). It fails once it has "
+    "A job stalls when its lock is not renewed within lockDuration (30s). It fails once it has "
     "stalled more often than maxStalledCount allows (1 by default, 0 in n8n), and else runs again."
 )
 

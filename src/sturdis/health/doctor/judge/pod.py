@@ -163,7 +163,7 @@ def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[
         yield Diagnosis(
             "probe.liveness", Severity.SERIOUS,
             f"container {name} was killed by its liveness probe", _summary(kills),
-            "For 30 s no probe got a reply: a command blocked the server, the disk hung, or the "
+            "For 30s no probe got a reply: a command blocked the server, the disk hung, or the "
             "machine was overloaded. Jobs that were interrupted run again.",
             f"{redis('slowlog', 'get', '5')}    shows slow commands; "
             f"{redis('info', 'persistence')}    shows the disk",

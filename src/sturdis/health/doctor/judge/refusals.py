@@ -110,7 +110,7 @@ def _new_errors(activity: ServerActivity, word: str) -> int:
 def _rate(activity: ServerActivity, word: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
     retries = "; clients retry without a pause" if rate >= RETRY_LOOP else ""
-    return f"{count} {word} errors within {activity.seconds:.1f} s: {rate:.0f} a second{retries}"
+    return f"{count} {word} errors within {activity.seconds:.1f}s: {rate:.0f} a second{retries}"
 
 
 def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:
@@ -141,7 +141,7 @@ def rising_counts(activity: ServerActivity) -> dict[str, str]:
         if load and word != name:
             count = replies.errors(load.after, word) - replies.errors(load.before, word)
             if count >= REPEATED:
-                rates[word] = f"{count} {printable(word)} errors within {load.seconds:.1f} s"
+                rates[word] = f"{count} {printable(word)} errors within {load.seconds:.1f}s"
     return rates
 
 
@@ -274,7 +274,7 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
         severity = Severity.SERIOUS
         what = "clients were refused: they sent no password, or a wrong one"
         evidence = f"{total} NOAUTH errors since the server started, none in the last "
-        evidence += f"{activity.seconds:.1f} s; no producer or worker is connected"
+        evidence += f"{activity.seconds:.1f}s; no producer or worker is connected"
     else:
         return
     yield Diagnosis("clients.denied", severity, what, evidence, WHY_DENIED, LOG_IN)
@@ -342,7 +342,7 @@ def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Di
             if hidden_settings(facts) or not user
             else f"if that user is meant to use these queues: {grant}    lasts until the next "
             f"restart, so add it to the server's ACL file or configuration too. This is reported "
-            f"for {RECENT_SECONDS} s after the last refusal",
+            f"for {RECENT_SECONDS}s after the last refusal",
         )
 
 

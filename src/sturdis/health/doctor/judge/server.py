@@ -81,7 +81,7 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
         "disk.unsynced",
         Severity.SERIOUS,
         "writes are not forced to disk",
-        f"the file grew, and no fsync started in the {seconds:.1f} s after that",
+        f"the file grew, and no fsync started in the {seconds:.1f}s after that",
         "everysec follows the wall clock: if that is set back, no fsync runs until it has caught "
         "up. A kill loses nothing; a power cut loses everything written since then.",
         f"{redis('config', 'set', 'appendfsync', 'always')}\n"
@@ -115,14 +115,14 @@ def diagnose_disk(
         "the disk is not keeping up",
         "; ".join(signs),
         "During an fsync, Redis acknowledges writes that exist only in memory: a kill or power cut "
-        "loses up to 2 s of them, or the longest fsync plus 1 s. After 2 s all clients wait.",
+        "loses up to 2s of them, or the longest fsync plus 1s. After 2s all clients wait.",
         f"{watch}find out what else writes to that disk, or move the data to a faster one",
     )
 
 
 def _signs(activity: ServerActivity) -> Iterator[str]:
     if risen := activity.risen("aof_delayed_fsync"):
-        yield f"aof_delayed_fsync rose by {risen} within {activity.seconds:.1f} s"
+        yield f"aof_delayed_fsync rose by {risen} within {activity.seconds:.1f}s"
     if len(activity.disk_samples) >= FEWEST_SAMPLES and (
         100 * activity.fsyncs >= SLOW_SHARE * len(activity.disk_samples)
     ):
@@ -131,7 +131,7 @@ def _signs(activity: ServerActivity) -> Iterator[str]:
         latency = activity.latencies.get(event)
         if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
             yield (
-                f"{event} took {latency.last} ms, {latency.age} s ago, and up to {latency.longest} "
+                f"{event} took {latency.last}ms, {latency.age}s ago, and up to {latency.longest} "
                 "ms before"
             )
 
@@ -241,7 +241,7 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         "volume.filling",
         CRITICAL if share < FREE_FAIL else SERIOUS,
         "the volume is almost full" if share < FREE_FAIL else "the volume is filling up",
-        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} are free: {share:.0f} %",
+        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} are free: {share:.0f}%",
         "A full volume stops all writes, and a rewrite needs room for a second copy of the data.",
         f"{rewrite}    makes the file smaller; or {grow}"
         if _has_room(deployment, disk.free)

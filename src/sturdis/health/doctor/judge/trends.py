@@ -166,7 +166,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
     # Workers that are the bottleneck always have a job.
     idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if limits.is_reached or idled:
-        limit = f" of {limits.rate[0]} jobs in {limits.rate[1]:g} s" if limits.rate else ""
+        limit = f" of {limits.rate[0]} jobs in {limits.rate[1]:g}s" if limits.rate else ""
         return (
             f"The queue's rate limit{limit} sets the pace: workers are idle while it is in effect.",
             f"{raise_limit}, or add fewer jobs: more workers change nothing",

@@ -56,7 +56,7 @@ def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
         parts[0] += f", {queue.after.due} of them delayed and overdue"
     if still.waited:
         parts.append(f"the next one was added {lasting(still.waited)} ago")
-    parts.append(f"none was fetched in {activity.seconds:.1f} s")
+    parts.append(f"none was fetched in {activity.seconds:.1f}s")
     if (finished := _last_finished(queue)) is not None:
         parts.append(f"the last one finished {lasting(finished)} ago")
     return "; ".join(parts)
@@ -114,7 +114,7 @@ def _unconnected(
     if queue.standstill.checked is not None and may_reconnect:
         return (
             f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its workers, which may "
-            f"take {RECONNECT_SECONDS} s to reconnect to a server that was restarted {uptime} s ago"
+            f"take {RECONNECT_SECONDS}s to reconnect to a server that was restarted {uptime}s ago"
         )
     if is_ignored:
         return _idle(queue, activity, commands)
@@ -172,7 +172,7 @@ def _not_woken(
         return _other_keys(evidence, library_of(queue, activity))
     longest = min(worker.idle for worker in blocked)
     if max(longest, queue.standstill.waited) < POLL_SECONDS:
-        return f"{evidence}; nothing woke them, so they fetch when drainDelay (5 s) is over"
+        return f"{evidence}; nothing woke them, so they fetch when drainDelay (5s) is over"
     if on_list:
         why = (
             "The jobs have a priority, and are in the set that BullMQ 4 introduced. The workers "
@@ -348,7 +348,7 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
 
 def _connections(workers: Sequence[Client]) -> str:
     shown = (
-        f"{worker.address}, {'blocked' if worker.blocks else 'idle'} for {worker.idle} s since "
+        f"{worker.address}, {'blocked' if worker.blocks else 'idle'} for {worker.idle}s since "
         f"{worker.command.upper()}"
         for worker in workers[:WORKERS_SHOWN]
     )
@@ -447,7 +447,7 @@ def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
     if queue.standstill.checked is not None:
         parts.append("one ran until a moment ago, or runs without fetching")
     elif isinstance(activity.clients, Unseen):
-        parts.append(f"no worker looked for stalled jobs within the last {CHECK_SECONDS} s")
+        parts.append(f"no worker looked for stalled jobs within the last {CHECK_SECONDS}s")
     return "; ".join(parts)
 
 

@@ -46,7 +46,7 @@ class CleanupPlan:
         if more := len(self.shares[SHOWN:]):
             lines += f"\n  and {more:,} smaller parts"
         return (
-            f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT} % of "
+            f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT}% of "
             f"maxmemory are in use (now {self.use}):\n{lines}\n"
             "Jobs that wait, run, are delayed or have failed are kept. The jobId of a deleted job "
             "can be added again.\n"

@@ -86,7 +86,7 @@ class HealPlan:
             )
         return rewrite + (
             "  2. only if writes are still refused (Redis 7.0): pause all writes (CLIENT PAUSE) "
-            f"for up to\n     {SECONDS:.0f} s or twice as long as step 1 took, set appendonly to "
+            f"for up to\n     {SECONDS:.0f}s or twice as long as step 1 took, set appendonly to "
             f"no and back to yes, and\n     wait for the rewrite\nEvidence: {self.seen}\nIf the "
             "server crashes while appendonly is off, it returns to the file of step 1. Clients "
             "wait\nmeanwhile: no write is acknowledged, so none is lost."

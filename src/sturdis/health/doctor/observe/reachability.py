@@ -52,7 +52,7 @@ def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
     except ClusterError as error:
         if error.code == "cluster.lost":
             cluster.get(pod)
-            return f"a request for the pod's log got no answer within {KUBELET_SECONDS:.0f} s"
+            return f"a request for the pod's log got no answer within {KUBELET_SECONDS:.0f}s"
         if error.code == "cluster.refused" and NO_CONNECTION.search(error.why):
             return error.why
     return ""

@@ -54,7 +54,7 @@ NETWORK = ("redis://", "rediss://")
 def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
     ping = known(facts.ping, facts.commands.redis("acl", "whoami"))
     if ping.text == "PONG":
-        return passed(f"PONG after {ping.milliseconds:.1f} ms")
+        return passed(f"PONG after {ping.milliseconds:.1f}ms")
     return judge_error(ping.text, facts)
 
 

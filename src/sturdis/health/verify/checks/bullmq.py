@@ -61,7 +61,7 @@ def _job(_spec: Spec, facts: ServerFacts) -> Judgement:
         return failed(job.reason, show_errors)
     evidence = f"{job.queue}:{job.job_id}: {job.state}"
     if job.state == "completed" and job.sent == job.returned:
-        return passed(f"{evidence} after {job.milliseconds:.0f} ms, then cleaned up")
+        return passed(f"{evidence} after {job.milliseconds:.0f}ms, then cleaned up")
     return failed(f"{evidence}; sent {job.sent!r}, returned {job.returned!r}", show_errors)
 
 

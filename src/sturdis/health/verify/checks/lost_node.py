@@ -24,10 +24,10 @@ BY_HAND = "docs/failures.md#node-failure says how to move the pod by hand"
 def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     seconds, limit = _eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
-    evicted = f"the pod is evicted from a lost node after {seconds} s"
+    evicted = f"the pod is evicted from a lost node after {seconds}s"
     if seconds is None or seconds > limit:
         live = "the pod is never evicted from a lost node" if seconds is None else evicted
-        return failed(f"{live}; the spec says {limit} s", cluster.commands.sturdis("apply"))
+        return failed(f"{live}; the spec says {limit}s", cluster.commands.sturdis("apply"))
     if reason := _why_not_longhorn(cluster):
         return unknown(f"{evicted}; whether anything moves it then is not known: {reason}", BY_HAND)
     show = cluster.commands.kubectl(

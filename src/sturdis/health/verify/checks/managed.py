@@ -178,7 +178,7 @@ def has_quota(facts: ServerFacts) -> bool:
 def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
     stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
     share = percent(stored, limit)
-    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f} %"
+    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f}%"
     if stored >= limit:
         return failed(evidence, free_storage(facts.commands))
     if share > USED_WARN:

@@ -138,7 +138,7 @@ def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 def _share_of(used: int, limit: int) -> tuple[float, str]:
     share = percent(used, limit)
-    return share, f"{human_bytes(used)} of {human_bytes(limit)}: {share:.0f} %"
+    return share, f"{human_bytes(used)} of {human_bytes(limit)}: {share:.0f}%"
 
 
 def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
@@ -167,7 +167,7 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
     evidence = (
         f"maxmemory {human_bytes(maxmemory)}, resident "
         f"{human_bytes(number(facts, 'used_memory_rss'))}, limit {human_bytes(limit)} "
-        f"({limited_by}): {share:.0f} %"
+        f"({limited_by}): {share:.0f}%"
     )
     if share <= LARGEST_SHARE:
         # INFO shows the host's memory, not the container's limit: enough to fail, not to pass.

@@ -167,8 +167,8 @@ def _fsync(_spec: Spec, facts: ServerFacts) -> Judgement:
     watch = facts.commands.redis("config", "set", "latency-monitor-threshold", "100")
     watch += f", then {facts.commands.redis('latency', 'latest')}; "
     return warned(
-        f"aof_delayed_fsync {delayed} since the server started: each time an fsync took 2 s or "
-        "longer, and a kill or power cut could have lost the longest fsync plus 1 s of writes",
+        f"aof_delayed_fsync {delayed} since the server started: each time an fsync took 2s or "
+        "longer, and a kill or power cut could have lost the longest fsync plus 1s of writes",
         f"{'' if hidden_settings(facts) else watch}move the data to a faster disk",
     )
 
@@ -206,7 +206,7 @@ def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
     if result.read != result.written:
         lost = f"{result.marker}: wrote {result.written!r}, read {result.read!r} after the restart"
         return failed(lost, facts.commands.redis("info", "persistence"))
-    return passed(f"{result.marker} survived; down for {result.downtime_milliseconds:.0f} ms")
+    return passed(f"{result.marker} survived; down for {result.downtime_milliseconds:.0f}ms")
 
 
 PERSISTENCE = (

@@ -56,7 +56,7 @@ def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
     evidence = "; ".join(
         f"{view.address} names {view.master}" for view in group.sentinels if view.master
     )
-    do = f"{show}    again in 10 s: after a failover they agree within seconds"
+    do = f"{show}    again in 10s: after a failover they agree within seconds"
     return failed(evidence, do)
 
 

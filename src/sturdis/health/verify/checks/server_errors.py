@@ -134,7 +134,7 @@ def _loading(reply: str, facts: ServerFacts) -> Judgement:
     evidence = reply
     if replies.number(fields, "loading_loaded_bytes") and "loading_loaded_perc" in fields:
         left = lasting(replies.number(fields, "loading_eta_seconds"))
-        evidence += f": {fields['loading_loaded_perc'].rstrip('%')} % done, about {left} left"
+        evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {left} left"
     return failed(
         evidence,
         "wait; do not restart it, or the load begins again. If a health check keeps restarting it, "

@@ -426,7 +426,7 @@ def limit_memory(facts: ServerFacts, wanted: int) -> str:
             return change(facts, {"maxmemory": str(wanted)} | policy)
         return (
             f"choose a SIZE in mb or gb: well above the {human_bytes(used)} in use, so that your "
-            f"largest backlog fits, and at most {MAXMEMORY_PERCENT} % of the memory that you can "
+            f"largest backlog fits, and at most {MAXMEMORY_PERCENT}% of the memory that you can "
             f"spare for this server\n{change(facts, {'maxmemory': 'SIZE'} | policy)}"
         )
     grow = restarting(facts, "give the server more memory first")

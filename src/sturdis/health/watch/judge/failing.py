@@ -257,7 +257,7 @@ def _counts(runs: Runs) -> str:
         text = f"{failing.failed:,} of {failing.failed + failing.completed_between:,}"
     text += " failed for good"
     if runs.usual_failures:
-        text += f" (usually {100 * runs.usual_failures / runs.usual_runs:.2g} %)"
+        text += f" (usually {100 * runs.usual_failures / runs.usual_runs:.2g}%)"
     elif runs.usual_runs:
         text += " (usually none)"
     newer = counted(failing.completed_in_a_row, "job")

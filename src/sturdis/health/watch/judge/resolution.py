@@ -131,7 +131,7 @@ def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: in
     recent = ("--since", f"{hours}h") if hours else ()
     which = "those of that name" if filters else "them"
     if hours:
-        which = f"{which} from the last {hours} h" if filters else f"those of the last {hours} h"
+        which = f"{which} from the last {hours}h" if filters else f"those of the last {hours}h"
     return f"{queue_task(commands, 'retry', queue, *filters, *recent)}    runs {which} again"
 
 

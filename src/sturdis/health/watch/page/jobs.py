@@ -67,7 +67,7 @@ def _first_cells(title: str, queue: str, trouble: str, jobs: JobFigures) -> tupl
 def _span(seconds: float | None) -> str:
     if seconds is None:
         return UNKNOWN
-    return f"{1000 * max(0, seconds):.0f} ms" if seconds < 1 else lasting(seconds)
+    return f"{1000 * max(0, seconds):.0f}ms" if seconds < 1 else lasting(seconds)
 
 
 def _time(at: float, now: float) -> str:

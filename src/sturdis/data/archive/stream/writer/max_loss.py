@@ -41,7 +41,7 @@ def require_bound(server: Address, max_loss: float) -> None:
         why = f"it needs {settings}, and CONFIG GET is refused, so the latter is unknown"
         do = "give the user +config|get, or leave out --max-loss"
     elif int(setting[1]) > lag:
-        why = f"its min-replicas-max-lag is {setting[1]}, and {max_loss:g} s need {lag} at most"
+        why = f"its min-replicas-max-lag is {setting[1]}, and {max_loss:g}s need {lag} at most"
     else:
         return
     headline = f"{server} would not refuse writes in time if its archive were behind"

@@ -319,7 +319,7 @@ class Session:
         """
         upload, now = self._upload, time.monotonic()
         if upload is not None and now - upload.since > SLOW_SECONDS + self._archiver.every:
-            why = f"a write has waited {now - upload.since:.0f} s for its upload"
+            why = f"a write has waited {now - upload.since:.0f}s for its upload"
             self._archiver.report_delay(f"the archive at {self._archiver.store} is slow", why)
         if upload is None or not upload.attempt.done() or now < upload.retry_at:
             return
@@ -399,6 +399,6 @@ def _not_stored(store: Store, upload: _Upload, pending: Pending) -> ArchiveError
     return ArchiveError(
         "archive.store",
         f"the last {size} bytes are not in the archive",
-        why=f"{store} did not take them within {LAST_ATTEMPT_SECONDS:.0f} s",
+        why=f"{store} did not take them within {LAST_ATTEMPT_SECONDS:.0f}s",
         do=f"keep the server until `{sturdis()} archive run` has caught up",
     )

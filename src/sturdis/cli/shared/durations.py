@@ -1,0 +1,38 @@
+"""Types for options whose value is a duration."""
+
+import math
+from typing import Any
+
+import click
+
+from sturdis.text.units import parse_duration
+
+
+class Seconds(click.FloatRange):
+    """A duration within a range: a number of seconds, or any form of `units.parse_duration`."""
+
+    name = "duration"
+    unit_seconds = 1.0
+    """The unit of a bare number, of the range, and of the result."""
+
+    def convert(
+        self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        """Return the number."""
+        try:
+            number = float(value)
+        except ValueError:
+            try:
+                number = parse_duration(value) / self.unit_seconds
+            except ValueError as error:
+                self.fail(f"{error}.", parameter, ctx)
+        if not math.isfinite(number):
+            self.fail(f"{value!r} is not a duration.", parameter, ctx)
+        checked: float = super().convert(number, parameter, ctx)
+        return checked
+
+
+class Days(Seconds):
+    """A duration within a range, where a bare number and the result are in days."""
+
+    unit_seconds = 86_400.0

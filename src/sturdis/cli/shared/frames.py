@@ -1,0 +1,100 @@
+"""Draws one frame of the live line with rich: a spinner, or a bar with its rate and time left."""
+
+import io
+from typing import TYPE_CHECKING, TextIO
+
+from rich.console import Console
+from rich.progress import Progress, Task
+from rich.progress_bar import ProgressBar
+from rich.spinner import Spinner
+from rich.table import Table
+from rich.text import Text
+
+from sturdis.cli.shared import terminal
+from sturdis.text.units import human_bytes, lasting, visible
+
+if TYPE_CHECKING:
+    from sturdis.cli.shared.live import Step
+
+BAR_WIDTH = 20
+
+FEWEST_BAR_COLUMNS = 70
+"""A narrower terminal shows the figures without the bar."""
+
+
+class Frames:
+    """Measures the rate of the current step, and draws it."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._is_unicode = stream.encoding.lower().startswith("utf")
+        self._console = Console(
+            file=io.TextIOWrapper(io.BytesIO(), stream.encoding, "replace"),
+            force_terminal=True,
+            color_system="standard" if terminal.has_color(stream) else None,
+            legacy_windows=False,
+        )
+        self._spinner = Spinner("dots" if self._is_unicode else "line", style="cyan")
+        self._progress = Progress(console=self._console, auto_refresh=False, disable=True)
+
+    def draw(self, step: "Step", width: int) -> str:
+        """Return the line for a step, at most `width` columns wide."""
+        title = Text(visible(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis")
+        figures = Text(_figures(step, self._measure(step)))
+        has_bar = step.total > 0 and width >= FEWEST_BAR_COLUMNS
+        # The figures stay whole, and the title gives way.
+        taken = 2 + (BAR_WIDTH + 1 if has_bar else 0) + (len(figures) + 1 if figures else 0)
+        title.truncate(max(width - taken, 1), overflow="ellipsis")
+        cells = [self._spinner.render(self._console.get_time()), title]
+        if has_bar:
+            cells.append(_bar(step))
+        if figures:
+            cells.append(figures)
+        row = Table.grid(padding=(0, 1, 0, 0))
+        row.add_row(*cells)
+        with self._console.capture() as capture:
+            self._console.print(row, width=width, no_wrap=True)
+        return capture.get().partition("\n")[0]
+
+    def _measure(self, step: "Step") -> Task:
+        """Record a step's progress. Another text, or a step backwards, starts a new measurement."""
+        for task in self._progress.tasks:
+            if task.description != step.text or task.completed > step.done:
+                self._progress.remove_task(task.id)
+        if not self._progress.tasks:
+            self._progress.add_task(step.text, total=None, completed=int(step.done))
+        (task,) = self._progress.tasks
+        # A new total would reset the rate, and totals grow while an application adds jobs.
+        task.total = step.total or None
+        self._progress.update(task.id, completed=step.done)
+        return task
+
+
+def _bar(step: "Step") -> ProgressBar:
+    return ProgressBar(
+        step.total,
+        step.done,
+        width=BAR_WIDTH,
+        style="bright_black",
+        complete_style="cyan",
+        finished_style="cyan",
+    )
+
+
+def _figures(step: "Step", task: Task) -> str:
+    """Return how much is done, the rate and the time left, as far as they are known."""
+    parts = []
+    if step.total:
+        parts.append(f"{min(100, 100 * step.done // step.total):.0f}%")
+    elif step.done and step.unit:
+        parts.append(_amount(step.done, step.unit))
+    if task.speed and step.unit:
+        parts.append(f"{_amount(task.speed, step.unit)}/s")
+    if step.total and task.time_remaining:
+        parts.append(f"{lasting(task.time_remaining)} left")
+    return ", ".join(parts)
+
+
+def _amount(number: float, unit: str) -> str:
+    if unit == "bytes":
+        return human_bytes(int(number))
+    return f"{number:,.0f} {unit}" if number >= 10 else f"{number:.2g} {unit}"  # noqa: PLR2004

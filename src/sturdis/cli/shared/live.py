@@ -1,0 +1,137 @@
+"""The terminal's last line, which shows a spinner or a progress bar.
+
+A thread redraws the line. All other output is written inside `paused`, so the two never collide.
+"""
+
+import contextlib
+import os
+import shutil
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from sturdis.access import debug_log, system
+from sturdis.cli.shared import terminal
+from sturdis.text.units import capitalized
+
+FRAME_SECONDS = 0.1
+
+QUIET_SECONDS = 0.2
+"""Work that ends sooner shows nothing, and does not pay for importing rich."""
+
+
+class Step(NamedTuple):
+    """What is being done, and how far it is."""
+
+    text: str
+    done: float = 0
+    total: float = 0
+    """0 if unknown."""
+    unit: str = ""
+    """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""
+
+
+class _Line:
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.spinners: list[Step] = []
+        """The texts of the open `spinner` blocks. The last is shown while there is no step."""
+        self.step: Step | None = None
+        self.is_drawn = False
+        self.has_thread = False
+
+    def wake(self) -> None:
+        if self.has_thread:
+            return
+        # Without a thread there is no progress, but the work goes on.
+        with contextlib.suppress(RuntimeError):
+            system.start_without_signals(threading.Thread(target=self._animate, daemon=True))
+            self.has_thread = True
+
+    def erase(self) -> None:
+        if self.is_drawn:
+            self.is_drawn = False
+            _write("\r\x1b[K")
+
+    def _current(self) -> Step | None:
+        return self.step or next(reversed(self.spinners), None)
+
+    def _animate(self) -> None:
+        pause, frames = QUIET_SECONDS, None
+        while True:
+            time.sleep(pause)
+            pause = FRAME_SECONDS
+            with self.lock:
+                step = self._current()
+                if step is None:
+                    self.has_thread = False
+                    return
+                if frames is not None:
+                    # A line that fills the terminal would wrap, and could not be overwritten.
+                    frame = frames.draw(step, shutil.get_terminal_size().columns - 1)
+                    self.is_drawn = True
+                    _write(f"\r{frame}\x1b[K")
+                    continue
+            # Outside the lock: the main thread may print while it holds a module's import lock.
+            from sturdis.cli.shared.frames import Frames
+
+            frames, pause = Frames(sys.stderr), 0
+
+
+_line = _Line()
+
+
+def _write(text: str) -> None:
+    # Unbuffered, so that this thread never holds the lock of `sys.stderr` when Python exits.
+    with contextlib.suppress(OSError, ValueError):
+        os.write(sys.stderr.fileno(), text.encode(sys.stderr.encoding, "replace"))
+
+
+def is_available() -> bool:
+    """Return whether stderr can show a live line. The debug log would be appended to it."""
+    is_dumb = os.environ.get("TERM") == "dumb"
+    return terminal.is_terminal(sys.stderr) and not is_dumb and not debug_log.is_on()
+
+
+def show(step: Step) -> None:
+    """Show a step until the next one, the next output, or `clear`."""
+    if is_available():
+        with _line.lock:
+            _line.step = step
+            _line.wake()
+
+
+def clear() -> None:
+    """Remove the current step."""
+    with _line.lock:
+        _line.step = None
+        _line.erase()
+
+
+@contextlib.contextmanager
+def spinner(text: str) -> Iterator[None]:
+    """Show `text` with a spinner during the block, whenever no step is shown."""
+    if not is_available():
+        yield
+        return
+    with _line.lock:
+        _line.spinners.append(Step(capitalized(text)))
+        _line.step = None
+        _line.wake()
+    try:
+        yield
+    finally:
+        with _line.lock:
+            _line.spinners.pop()
+            clear()
+
+
+@contextlib.contextmanager
+def paused() -> Iterator[None]:
+    """Clear the line, and keep it clear while the block prints or prompts."""
+    # Without a line there is nothing to protect, and a full pipe must not block other threads.
+    with _line.lock if is_available() else contextlib.nullcontext():
+        clear()
+        yield

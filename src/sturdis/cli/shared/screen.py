@@ -1,0 +1,161 @@
+"""The building blocks of every command's output.
+
+Each function returns text for `Output` to print. A screen starts with a `headline` that gives
+the answer, and joins its other parts with `sections`. Lines are wrapped only on a terminal.
+"""
+
+import shutil
+import sys
+from collections.abc import Collection, Iterable, Sequence
+
+from sturdis.cli.shared import terminal
+from sturdis.cli.shared.terminal import paint
+from sturdis.text.pasteable import COMMAND_INDENT, advice_lines, with_period, wrapped
+from sturdis.text.units import visible
+
+INDENT = "  "
+
+GAP = 2
+"""Spaces between two columns."""
+
+_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red"}
+
+
+def sections(*parts: str) -> str:
+    """Join the parts that are not empty, with a blank line between them."""
+    return "\n\n".join(part for part in parts if part)
+
+
+def lines(*parts: str) -> str:
+    """Join the parts that are not empty, each on its own line."""
+    return "\n".join(part for part in parts if part)
+
+
+def headline(text: str, color: str = "bold") -> str:
+    """Return the first line of a screen, or a section's title: green, yellow, red or just bold."""
+    return "\n".join(paint(line, color) for line in _wrap(text))
+
+
+def paragraph(text: str, indent: str = "") -> str:
+    """Return running text. Its own line breaks are kept."""
+    return "\n".join(_wrap(text, indent, indent))
+
+
+def bullets(items: Iterable[str], indent: str = INDENT) -> str:
+    """Return a list, with a dash before each item."""
+    return "\n".join(line for item in items for line in _wrap(item, f"{indent}- ", f"{indent}  "))
+
+
+def fields(pairs: Iterable[tuple[str, str]], indent: str = "") -> str:
+    """Return labels with their values in a second column. Empty values are left out."""
+    present = [(label, value) for label, value in pairs if value]
+    width = max((len(terminal.unpainted(label)) for label, _value in present), default=0) + GAP
+    rows = []
+    for label, value in present:
+        padding = " " * (width - len(terminal.unpainted(label)))
+        rows += _wrap(value, indent + label + padding, indent + " " * width)
+    return "\n".join(rows)
+
+
+def command(text: str, indent: str = "") -> str:
+    """Return a command to copy. It stands alone on its line, and is never wrapped."""
+    start = indent + COMMAND_INDENT
+    return "\n".join(start + paint(line, "command") for line in text.split("\n"))
+
+
+def suggestion(purpose: str, *commands: str, indent: str = "") -> str:
+    """Return a sentence that says what commands are for, such as "Retry them:", and those."""
+    return lines(paragraph(purpose, indent), *(command(text, indent) for text in commands))
+
+
+def advice(text: str, label: str = "", indent: str = "", stream: object = None) -> str:
+    """Return the `do` text of an error or a finding, with each command on its own line."""
+    rows = []
+    for line, is_command in advice_lines(text, label):
+        if is_command:
+            rows.append(command(line, indent))
+        else:
+            rows += _wrap(line, indent, indent, stream)
+    return "\n".join(rows)
+
+
+def problem(
+    label: str, code: str, what: str, *, why: str = "", fix: str = "", stream: object = None
+) -> str:
+    """Return a problem with its reason and its fix.
+
+    Args:
+        label: Its severity, such as "error" or "warning".
+        code: The id to look it up by; it may be empty.
+        what: What is wrong.
+        why: The cause or the evidence.
+        fix: What to do, in the form that `pasteable.advice_lines` describes.
+        stream: Where it will be printed; by default stdout.
+    """
+    tag = f"{label}[{code}]:" if code else f"{label}:"
+    head = paint(tag, _LABEL_COLORS.get(label, "yellow"))
+    rows = _wrap(what, f"{head} ", INDENT, stream)
+    if why:
+        # Several lines are a list or a quoted log, which gets no punctuation.
+        reason = why if "\n" in why else with_period(why)
+        rows += _wrap(reason, f"{INDENT}Reason: ", 2 * INDENT, stream)
+    if fix:
+        rows.append(advice(fix, "Fix:", INDENT, stream))
+    return "\n".join(rows)
+
+
+def table(
+    headers: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    *,
+    right: Collection[str] = (),
+    indent: str = "",
+) -> str:
+    """Return a table, or nothing if there are no rows.
+
+    No cell is ever cut. On a narrow terminal, the left-aligned columns wrap.
+
+    Args:
+        headers: The titles of the columns, which are printed in capitals.
+        rows: The cells. They may be painted, and are otherwise plain text.
+        right: The titles of the columns that hold numbers.
+        indent: Begins each line.
+    """
+    from sturdis.cli.shared import tables
+
+    cells = [[_one_line(cell) for cell in row] for row in rows]
+    if not cells:
+        return ""
+    titles = [paint(header.upper(), "bold") for header in headers]
+    is_right = [header in right for header in headers]
+    width = None
+    if terminal.is_terminal(sys.stdout):
+        width = shutil.get_terminal_size().columns - len(indent)
+    return "\n".join(
+        indent + line for line in tables.render([titles, *cells], is_right, width, GAP)
+    )
+
+
+def _one_line(cell: str) -> str:
+    """Escape a cell before it is measured, so that no text can shift a column or forge a row."""
+    return "".join(
+        paint(visible(part).replace("\n", "\\n").replace("\t", "\\t"), style)
+        for part, style in terminal.spans(cell)
+    )
+
+
+def _wrap(text: str, first: str = "", later: str = "", stream: object = None) -> list[str]:
+    """Return the lines of `text`: `first` begins the first one, and `later` all others."""
+    stream = stream or sys.stdout
+    rows: list[str] = []
+    for line in text.split("\n"):
+        start = later if rows else first
+        if terminal.is_terminal(stream):
+            rows += wrapped(line, terminal.columns(stream), later, start, _width)
+        else:
+            rows.append(start + line if line else start.rstrip())
+    return rows
+
+
+def _width(text: str) -> int:
+    return len(terminal.unpainted(text))

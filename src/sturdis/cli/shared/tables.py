@@ -1,0 +1,78 @@
+"""Lays out the cells of `screen.table` with rich."""
+
+import io
+from collections.abc import Iterator, Sequence
+
+from rich.cells import cell_len
+
+from sturdis.cli.shared import terminal
+
+NARROWEST_COLUMN = 12
+"""A column is not wrapped to fewer characters. The terminal then wraps the lines instead."""
+
+
+def render(
+    rows: Sequence[Sequence[str]], is_right: Sequence[bool], width: int | None, gap: int
+) -> Iterator[str]:
+    """Yield the lines of a table that is at most `width` wide, if that is given and possible."""
+    sizes = [[cell_len(terminal.unpainted(cell)) for cell in row] for row in rows]
+    natural = [max(column) for column in zip(*sizes, strict=True)]
+    widths = _fitted(natural, is_right, width, gap)
+    for row, row_sizes in zip(rows, sizes, strict=True):
+        # rich needs a millisecond for each row, so it only gets the rows that must be wrapped.
+        if any(size > room for size, room in zip(row_sizes, widths, strict=True)):
+            yield from _wrapped_row(row, widths, is_right, gap)
+            continue
+        cells = []
+        for cell, size, room, to_right in zip(row, row_sizes, widths, is_right, strict=True):
+            padding = " " * (room - size)
+            cells.append(padding + cell if to_right else cell + padding)
+        yield (" " * gap).join(cells).rstrip()
+
+
+def _fitted(
+    natural: Sequence[int], is_right: Sequence[bool], width: int | None, gap: int
+) -> list[int]:
+    """Return the widths of the columns, after narrowing the widest text columns to fit."""
+    widths = list(natural)
+    if width is None:
+        return widths
+    text_columns = [index for index, to_right in enumerate(is_right) if not to_right]
+    for index in text_columns:
+        widths[index] = min(widths[index], max(width, NARROWEST_COLUMN))
+    while text_columns and sum(widths) + gap * (len(widths) - 1) > width:
+        widest = max(text_columns, key=widths.__getitem__)
+        if widths[widest] <= NARROWEST_COLUMN:
+            break
+        widths[widest] -= 1
+    return widths
+
+
+def _wrapped_row(
+    row: Sequence[str], widths: Sequence[int], is_right: Sequence[bool], gap: int
+) -> Iterator[str]:
+    from rich.console import Console
+    from rich.style import Style
+    from rich.table import Table
+    from rich.text import Text
+
+    grid = Table.grid(padding=(0, gap, 0, 0))
+    for room, to_right in zip(widths, is_right, strict=True):
+        grid.add_column(width=room, justify="right" if to_right else "left", overflow="fold")
+    # `Text` is never read as markup. Our styles travel through rich as metadata.
+    grid.add_row(
+        *(
+            Text.assemble(
+                *((part, Style(meta={"style": style})) for part, style in terminal.spans(cell))
+            )
+            for cell in row
+        )
+    )
+    console = Console(file=io.StringIO(), width=sum(widths) + gap * len(widths), height=1)
+    for line in console.render_lines(grid, pad=False):
+        yield "".join(
+            terminal.paint(
+                segment.text, segment.style.meta.get("style", "") if segment.style else ""
+            )
+            for segment in line
+        ).rstrip()

@@ -1,0 +1,86 @@
+"""What a terminal can show: its width, and colors that users' text cannot forge."""
+
+import os
+import re
+import shutil
+import sys
+from collections.abc import Iterator
+
+from sturdis.text.units import visible
+
+NARROWEST, USUAL, WIDEST = 40, 80, 100
+"""Minimum, default and maximum width of running text, in columns."""
+
+STYLES = {
+    "bold": "1",
+    "red": "1;31",
+    "green": "1;32",
+    "yellow": "1;33",
+    "cyan": "1;36",
+    "command": "36",
+}
+"""The ANSI codes of each style. Basic colors follow the terminal's theme, dark or light."""
+
+# A job's error message can contain ANSI codes too. Ours end with a random number, which
+# `encode` removes. It escapes all others.
+_SECRET = str(int.from_bytes(os.urandom(6)))
+_MARK = re.compile(f"\x1b\\[([0-9;]+);{_SECRET}m")
+_RESET = "0"
+
+
+def is_terminal(stream: object) -> bool:
+    """Return whether `stream` is a terminal. It may be None, as a closed standard stream is."""
+    return bool(getattr(stream, "isatty", lambda: False)())
+
+
+def has_color(stream: object) -> bool:
+    """Return whether text on `stream` is colored."""
+    is_unwanted = os.environ.get("NO_COLOR") or os.environ.get("TERM") == "dumb"
+    return is_terminal(stream) and not is_unwanted
+
+
+def columns(stream: object) -> int:
+    """Return how wide running text on `stream` may be."""
+    if not is_terminal(stream):
+        return USUAL
+    return min(max(shutil.get_terminal_size().columns, NARROWEST), WIDEST)
+
+
+def paint(text: str, style: str, stream: object = None) -> str:
+    """Return `text` marked with a style of `STYLES`, for `Output` to print.
+
+    Without `stream`, the result suits both stdout and stderr: `Output` drops the marks on a
+    stream that has no color.
+    """
+    streams = (sys.stdout, sys.stderr) if stream is None else (stream,)
+    if not text or style not in STYLES or not any(map(has_color, streams)):
+        return text
+    return f"\x1b[{STYLES[style]};{_SECRET}m{text}\x1b[{_RESET};{_SECRET}m"
+
+
+def unpainted(text: str) -> str:
+    """Return `text` without the marks of `paint`."""
+    return _MARK.sub("", text)
+
+
+def spans(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the parts of painted text, each with the name of its style or an empty string."""
+    style_names = {codes: name for name, codes in STYLES.items()}
+    first, *rest = _MARK.split(text)
+    yield first, ""
+    for codes, part in zip(rest[::2], rest[1::2], strict=True):
+        yield part, style_names.get(codes, "")
+
+
+def encode(text: str, stream: object) -> bytes:
+    """Return text as bytes for `stream`, with every control sequence but our own escaped."""
+    # Bytes that were not UTF-8 on their own may be a control character once they are joined.
+    text = text.encode(errors="surrogateescape").decode(errors="surrogateescape")
+    is_colored = has_color(stream)
+    parts = []
+    for part, style in spans(text):
+        if style and is_colored:
+            parts.append(f"\x1b[{STYLES[style]}m{visible(part)}\x1b[{_RESET}m")
+        else:
+            parts.append(visible(part))
+    return "".join(parts).encode(errors="surrogateescape")

@@ -1,0 +1,22 @@
+"""Released names of the command line's output code that today's commands do not use."""
+
+from dataclasses import dataclass
+
+from sturdis.cli.shared import progress
+
+
+@dataclass
+class LiveLine:
+    """A terminal's line that is overwritten."""
+
+    is_shown: bool = False
+
+    def show(self, text: str) -> None:
+        """Replace the line by `text`."""
+        progress.show(text)
+        self.is_shown = True
+
+    def end(self) -> None:
+        """Clear the line."""
+        progress.clear()
+        self.is_shown = False
