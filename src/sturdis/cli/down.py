@@ -2,6 +2,7 @@
 
 import click
 
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -13,18 +14,21 @@ from sturdis.cli.shared.targets import TargetCommand
 def command(output: Output, target: str | None) -> None:
     """Stop the local server.
 
-    Returns when the server has saved its data and exited. TARGET, the server or one of its
-    sentinels, is needed only if several are running.
+    Waits until the server has saved its data and exited. If several local servers are running,
+    pass TARGET: the address of the server to stop, or of one of its sentinels.
     """
+    from sturdis.cli.shared.progress import spinner
     from sturdis.deploy.up import background
 
-    ended = background.stop(target)
+    with spinner("Stopping Redis"):
+        ended = background.stop(target)
     if output.json:
         url = ended and ended.url
         output.value({"ended": url, "target": url, "data": ended and ended.data})
     elif ended is None:
-        output.text("nothing is running")
-    elif ended.ephemeral:
-        output.text(f"ended    {ended.url}; its data is removed")
+        output.text(screen.headline("No local server is running"))
     else:
-        output.text(f"ended    {ended.url}\ndata     {ended.data}")
+        data = (
+            "Its temporary data was deleted." if ended.ephemeral else f"Its data is in {ended.data}"
+        )
+        output.text(screen.lines(screen.headline(f"Stopped Redis at {ended.url}"), data))

@@ -11,7 +11,7 @@ from sturdis.cli.shared.output import Output
 
 @click.group(cls=FoldingGroup)
 def command() -> None:
-    """Show the settings of sturdis.yaml."""
+    """Show the settings in sturdis.yaml, or print its schema."""
 
 
 @command.command
@@ -19,9 +19,10 @@ def command() -> None:
 @json_option
 @click.pass_obj
 def show(output: Output, spec_file: Path | None, environment: str | None) -> None:
-    """Show every setting with its value, meaning and source.
+    """Show every setting with its value and description.
 
-    The output is itself a valid spec.
+    Also shows where each value comes from. The output is a valid sturdis.yaml, so you can use it
+    as a starting point for your own.
     """
     import msgspec
 
@@ -41,7 +42,10 @@ def show(output: Output, spec_file: Path | None, environment: str | None) -> Non
 @json_option
 @click.pass_obj
 def schema(output: Output) -> None:
-    """Print the JSON Schema of sturdis.yaml, for editors."""
+    """Print the JSON Schema for sturdis.yaml.
+
+    Editors use the schema to validate the file and to complete its keys.
+    """
     from sturdis.model.spec import schema as specschema
 
     if output.json:

@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -19,9 +20,12 @@ if TYPE_CHECKING:
 @json_option
 @click.pass_obj
 def command(output: Output) -> int:
-    """Show the local servers that `up` runs.
+    """Show the status of local servers.
 
-    Exit status: 1 if none is running, or one does not answer.
+    Lists each server started with `sturdis up` on this machine, with its URL, uptime, memory usage
+    and data directory.
+
+    Exit code: 1 if no server is running, or if a server or sentinel is not responding.
     """
     from sturdis.deploy.up import background
 
@@ -29,9 +33,10 @@ def command(output: Output) -> int:
     if output.json:
         output.value([_values(status) for status in statuses])
     elif statuses:
-        output.text("\n\n".join(map(_text, statuses)))
+        output.text(screen.sections(*map(_text, statuses)))
     else:
-        output.text(f"nothing is running; {sturdis()} up -d    starts it")
+        start = screen.suggestion("Start one in the background:", f"{sturdis()} up -d")
+        output.text(screen.sections(screen.headline("No local server is running"), start))
     is_well = not any(status.trouble or _members(status)["stopped"] for status in statuses)
     return OK if statuses and is_well else CHECK_FAILED
 
@@ -64,20 +69,26 @@ def _values(status: "Status") -> dict[str, object]:
 
 
 def _text(status: "Status") -> str:
-    from datetime import timedelta
+    from sturdis.text.units import human_bytes, lasting
 
-    from sturdis.text.units import human_bytes
-
-    well = f"{paint('PONG', 'green')}, for {timedelta(seconds=status.seconds)}"
-    facts = {
-        "redis": f"{status.at.url}  {paint(status.trouble, 'red') if status.trouble else well}",
-        "server": status.at.server,
-        "memory": f"{human_bytes(status.memory)} of {human_bytes(status.limit)}",
-        "data": status.at.data,
-        "metrics": status.at.metrics_url,
-    }
+    server, members = status.at, _members(status)
     if status.trouble:
-        del facts["memory"]
-    lines = [*facts.items()]
-    lines += [(label, text) for label, texts in _members(status).items() for text in texts]
-    return "\n".join(f"{label:<9}{text}" for label, text in lines)
+        headline = screen.headline(f"Redis at {server.url} is not responding", "red")
+        health = [("Problem", status.trouble)]
+    else:
+        color = "yellow" if members["stopped"] else "green"
+        headline = screen.headline(f"Redis is running at {server.url}", color)
+        health = [
+            ("Ping", paint("PONG", "green")),
+            ("Uptime", lasting(status.seconds)),
+            ("Memory", f"{human_bytes(status.memory)} of {human_bytes(status.limit)}"),
+        ]
+    facts = [
+        *health,
+        ("Server", server.server),
+        ("Data", server.data),
+        ("Metrics", server.metrics_url),
+        ("Stopped", "\n".join(members["stopped"])),
+        ("Saved data", "\n".join(members["kept"])),
+    ]
+    return screen.sections(headline, screen.fields(facts))

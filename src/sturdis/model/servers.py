@@ -188,12 +188,12 @@ class Server(Release, frozen=True):
 class OfferOrigin(Enum):
     """How a server was found, in order of preference."""
 
-    ASKED = "named with --server"
-    RECORDED = "the one this data folder was last used with"
-    COMPATIBLE = "reads this data folder, whose own release is not installed"
-    ON_PATH = "on PATH, a tested release"
-    EMBEDDED = "embedded, because no tested server is on PATH"
-    ADOPTED = "already running, left by an `up` that was killed"
+    ASKED = "specified with --server"
+    RECORDED = "last used with this data directory"
+    COMPATIBLE = "compatible with this data directory; the version that wrote it is not installed"
+    ON_PATH = "tested version, found on PATH"
+    EMBEDDED = "embedded, because no tested version was found on PATH"
+    ADOPTED = "adopted: it was left running when Sturdis was killed"
 
 
 class Offer(Struct, frozen=True):
@@ -286,8 +286,9 @@ def choose(offers: Iterable[Offer]) -> Offer:
                 raise ServerError(
                     "server.too_old",
                     f"{server} at {server.path} is too old",
-                    why="before Redis 7.0 the append-only file was a single file",
-                    do="--server PATH, with Redis 7.0 or newer, or any Valkey",
+                    why="Sturdis needs the multi-part append-only file, which was added in Redis "
+                    "7.0",
+                    do="pass Redis 7.0 or newer, or any version of Valkey, to --server",
                 )
             return offer
         if server.tested and not server.too_old:
@@ -297,10 +298,11 @@ def choose(offers: Iterable[Offer]) -> Offer:
         )
     raise ServerError(
         "server.missing",
-        "no suitable server was found",
-        why="; ".join(rejected) or "none on PATH, and no embedded one for this machine",
+        "cannot find a suitable Redis or Valkey binary",
+        why="; ".join(rejected)
+        or "there is none on PATH, and the embedded server is not available for this platform",
         do="install redis-server (Debian: apt install redis-server; Alpine: apk add redis; "
-        "macOS: brew install redis), or choose one with --server PATH",
+        "macOS: brew install redis), or specify a binary with --server PATH",
     )
 
 
@@ -321,9 +323,11 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
         return
     raise DataError(
         "data.newer_server",
-        f"{server} cannot read what {record.server} wrote in this folder",
-        why="the base of the append-only file is in a format of the newer or other product",
-        do=f"{sturdis()} up --server PATH, with {record.server} or a newer {record.server.product}",
+        f"{server} cannot read the data that {record.server} wrote in this directory",
+        why="the append-only file's base snapshot is in the format of a newer version or a "
+        "different product",
+        do=f"specify {record.server} or a newer version of {record.server.product}:\n"
+        f"  {sturdis()} up --server PATH",
     )
 
 
@@ -384,8 +388,9 @@ def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> 
     raise DataError(
         "data.newer_server",
         f"{server} cannot read the append-only file in {folder}",
-        why=f"its base was written by a newer server, or by another product: its format is {base}",
-        do=f"{sturdis()} up --server PATH, with the {product} that wrote it or a newer one",
+        why=f"its base snapshot has the format {base}, from a newer version or a different product",
+        do=f"specify the version of {product} that wrote it, or a newer one:\n"
+        f"  {sturdis()} up --server PATH",
     )
 
 
@@ -435,13 +440,14 @@ def judge(old: str, new: str, *, running: Server | None = None) -> ServerMove:
     if before is None or after is None:
         unknown = old if before is None else new
         return ServerMove(
-            MoveVerdict.UNKNOWN, f"the name {unknown} does not say which server it contains"
+            MoveVerdict.UNKNOWN,
+            f"cannot determine the server version from the image name {unknown}",
         )
     if not can_read(after, before):
-        return ServerMove(MoveVerdict.FORBIDDEN, f"{after} cannot read what {before} has written")
+        return ServerMove(MoveVerdict.FORBIDDEN, f"{after} cannot read data written by {before}")
     if can_read(before, after):
         return ServerMove(MoveVerdict.ALLOWED)
-    why = f"there is no way back: {before} cannot read what {after} writes"
+    why = f"this change cannot be rolled back: {before} cannot read data written by {after}"
     return ServerMove(MoveVerdict.ALLOWED, why, one_way=True)
 
 
@@ -464,8 +470,10 @@ class Defect(Struct, frozen=True):
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
-_TORN = "if a crash cuts a transaction short, the second restart after it loses all later writes"
-_GUARD = f"use the Compose file or manifests of `{sturdis()} render`"
+_TORN = (
+    "if a crash interrupts a transaction, all later writes are lost at the second restart after it"
+)
+_GUARD = f"use the Compose file or the manifests from `{sturdis()} render`"
 
 TORN_FIXED = Release("valkey", (9, 1, 2))
 """The first release that survives a torn transaction. No Redis does."""
@@ -479,12 +487,12 @@ DEFECTS: Sequence[Defect] = (
     ),
     Defect(
         "valkey", (8, 0, 1), None,
-        "WAITAOF answers before the fsync", "use appendfsync always where a write must be on disk",
+        "WAITAOF returns before the fsync has finished", "use appendfsync always if writes must be on disk",
         "redis#13793", costs_jobs=False,
     ),
     Defect(
         "valkey", (9, 0, 0), None,
-        "its check-aof rejects the base that it writes, and --fix empties it",
+        "valkey-check-aof rejects the base file that this version writes, and --fix empties it",
         "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
     ),
 )  # fmt: skip

@@ -68,9 +68,10 @@ def _refuse_links(folder: Path) -> None:
         if path.is_symlink():
             raise DataError(
                 "data.foreign",
-                f"{path} is a link",
-                why="no server makes one, and jobs would be written where it leads",
-                do=f"remove it, or put what it leads to in its place; then {sturdis()} up",
+                f"{path} is a symlink",
+                why="Redis never creates symlinks here, and job data would be written to the "
+                "link's target",
+                do="delete the symlink or replace it with its target, then start the server again",
             )
 
 
@@ -92,7 +93,12 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         return manifest
     names = {name for name in names_in(parts) if not name.startswith("temp-")}
     if not all(_of_an_unfinished_start(parts / name) for name in names):
-        do = f"on a copy of the data, made while no server runs:\n{{}}    then {sturdis()} up"
+        do = (
+            "copy the data while the server is stopped, and rename the manifest in the copy:\n"
+            f"  {{}}\n"
+            "Then start the server:\n"
+            f"  {sturdis()} up"
+        )
         guard.refuse_other_name(str(parts), names, do)
         raise guard.missing_manifest(str(parts), names)
     if folder.is_dir():

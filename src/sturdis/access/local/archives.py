@@ -70,19 +70,23 @@ def of_running_up(target: str | None = None) -> str:
     except TargetError as error:
         if error.code != "target.none":
             raise
-        raise _no_store("only a running `up` has a default store, and none runs") from error
+        raise _no_store(
+            "the location can only be detected for a local server, and none is running"
+        ) from error
     if up is None:
-        raise _no_store("only a server that `up` runs has a default store, and this is another")
+        raise _no_store(
+            "the location can only be detected for a server that was started with `sturdis up`"
+        )
     if up.archive:
         return up.archive
     if earlier := recall(Path(up.at.data)):
         return earlier.store
-    raise _no_store("the running `up` was started without --archive")
+    raise _no_store("the local server was started without --archive")
 
 
 def _no_store(why: str) -> ArchiveError:
-    do = "add the STORE that `archive run` writes to: a folder, or s3://BUCKET/PREFIX"
-    return ArchiveError("archive.none", "no store is named", why=why, do=do)
+    do = "pass the location that `archive run` writes to: a directory, or s3://BUCKET/PREFIX"
+    return ArchiveError("archive.none", "no backup location given", why=why, do=do)
 
 
 def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:

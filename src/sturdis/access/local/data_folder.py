@@ -275,10 +275,14 @@ def group_of(path: Path) -> Path | None:
     return None
 
 
-def group_start(group: Path) -> str:
+def group_command(group: Path) -> str:
     """Return the command that starts the Sentinel deployment in a folder."""
-    command = PLAIN.sturdis("up", "--data", str(group), "--spec", "FILE")
-    return f"{command}    with topology: sentinel in FILE"
+    return PLAIN.sturdis("up", "--data", str(group), "--spec", "FILE")
+
+
+def group_start(group: Path) -> str:
+    """Return advice to start the Sentinel deployment in a folder."""
+    return f"start the deployment, where FILE sets topology: sentinel:\n  {group_command(group)}"
 
 
 def is_served(path: Path) -> bool:
@@ -339,7 +343,7 @@ def open_temporary() -> DataFolder:
 def refusing(
     path: Path,
     *,
-    what: str = "the data folder {} cannot be used",
+    what: str = "cannot use the data directory {}",
     do: str = "",
 ) -> Iterator[None]:
     """Turn an OSError in the block into a `DataError` about the folder `path`.
@@ -355,7 +359,12 @@ def refusing(
             "data.not_writable",
             what.format(path),
             why=f"{error.strerror}{where}",
-            do=do or f"make room or name another folder: {sturdis()} up --data DIR",
+            do=do
+            or (
+                "check the directory's permissions and free disk space, or use another "
+                "directory:\n"
+                f"  {sturdis()} up --data DIR"
+            ),
         ) from error
 
 
@@ -371,9 +380,10 @@ def require_named_server(folder: DataFolder, asked: str | None) -> None:
     if asked is None and not folder.fresh and folder.record() is None and not is_kept_copy:
         raise DataError(
             "data.unknown_server",
-            f"it is not known which server wrote the data in {folder.path}",
-            why=f"{RECORD} is missing or damaged, and another server's rewrite cannot be undone",
-            do=f"{_again(folder.path)}, with the server that wrote it",
+            f"cannot determine which server wrote the data in {folder.path}",
+            why=f"{RECORD} is missing or damaged, and a different server could rewrite the data "
+            "irreversibly",
+            do=f"specify the server binary that wrote the data:\n  {_again(folder.path)}",
         )
 
 
@@ -403,9 +413,9 @@ def is_of_the_system(name: str) -> bool:
 def _invalid_name(path: Path) -> DataError:
     return DataError(
         "data.not_writable",
-        f"the data folder {str(path)!r} cannot be used",
-        why="its name contains a line break, which servers do not support",
-        do=f"{sturdis()} up --data DIR, with another name",
+        f"cannot use the data directory {str(path)!r}",
+        why="its path contains a line break, which Redis does not support",
+        do=f"use another directory:\n  {sturdis()} up --data DIR",
     )
 
 
@@ -413,18 +423,20 @@ def _of_another(path: Path, owner: int) -> DataError:
     take = shell_command("chown", "-R", str(os.geteuid()), str(path))
     return DataError(
         "data.not_writable",
-        f"the data folder {path} belongs to another user",
-        why=f"user {owner} could have the server write into files of yours, by links in the folder",
-        do=f"{sturdis()} up as that user, or with another folder; or {take}",
+        f"the data directory {path} belongs to another user",
+        why=f"user {owner} could place symlinks in it that make the server overwrite your files",
+        do="run the command as that user, use another directory, or take ownership of this "
+        "one:\n"
+        f"  {take}",
     )
 
 
 def _foreign(path: Path, unexpected: Sequence[str]) -> DataError:
     return DataError(
         "data.foreign",
-        f"{path} holds other files",
+        f"{path} contains unrelated files",
         why=f"found {listed(unexpected, NAMES_SHOWN)}",
-        do=f"{sturdis()} up --data DIR, with a new or empty folder",
+        do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
     )
 
 
@@ -440,18 +452,20 @@ def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError
     if holder is not None and holder.server is not None and up_is_gone:
         return DataError(
             "data.locked",
-            f"{path} is in use by a server that a killed `up` left running",
-            why=f"process {holder.server} still serves at {holder.address};"
-            f" kill {holder.server} makes it save its data and exit",
-            do=PLAIN.sturdis("up", "--data", str(path), "--adopt"),
+            f"{path} is in use by a server that was left running when Sturdis was killed",
+            why=f"process {holder.server} is still listening at {holder.address}",
+            do=f"take over the running server:\n"
+            f"  {PLAIN.sturdis('up', '--data', str(path), '--adopt')}\n"
+            f"Or stop it, which saves its data first:\n  kill {holder.server}",
         )
     owner = f"process {holder.up} {holder.address}".strip() if holder else "another process"
     return DataError(
         "data.locked",
         f"{path} is in use",
-        why=f"{owner} holds {path / LOCK}",
-        do=f"use that server, or run another: {sturdis()} up --data DIR --port 6380 --metrics-port "
-        "9122",
+        why=f"{owner} holds the lock {path / LOCK}",
+        do="use the server that is already running, or start a second one with its own "
+        "directory and ports:\n"
+        f"  {sturdis()} up --data DIR --port 6380 --metrics-port 9122",
     )
 
 

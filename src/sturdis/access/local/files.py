@@ -52,7 +52,7 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
     opened = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
     with os.fdopen(opened, "rb") as file:
         if not stat.S_ISREG(os.fstat(opened).st_mode):
-            raise OSError(errno.EINVAL, "neither a pipe nor a device can be used", str(path))
+            raise OSError(errno.EINVAL, "not a regular file", str(path))
         text = file.read(LONGEST_SMALL + 1)
     if len(text) > LONGEST_SMALL:
         raise OSError(errno.EFBIG, os.strerror(errno.EFBIG), str(path))
@@ -115,9 +115,9 @@ def write_whole(path: str, text: str) -> None:
     except (OSError, ValueError) as error:
         raise OutputError(
             "output.file",
-            f"the file {path!r} could not be written",
+            f"cannot write the file {path!r}",
             why=getattr(error, "strerror", None) or str(error),
-            do="name a file in an existing folder that you can write to",
+            do="pass a path in a directory that exists and that you can write to",
         ) from error
 
 

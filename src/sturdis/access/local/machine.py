@@ -20,9 +20,11 @@ SAME_AGE_SECONDS = 10.0
 Uptime starts once the configuration is read, which may take seconds on a busy machine.
 """
 
-NOT_HERE = NotVisible("the server's machine cannot be seen from here")
+NOT_HERE = NotVisible("the server's host cannot be inspected from here")
 
-OTHER_MOUNTS = NotVisible("the server has mounts of its own, and another folder by that name")
+OTHER_MOUNTS = NotVisible(
+    "the server runs in its own mount namespace, where this path is a different directory"
+)
 
 KIBI = 1024
 
@@ -84,16 +86,16 @@ def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
 def _hides_folder(used: Path, named: str | None) -> NotVisible | None:
     """Return why the configured `dir` may not be the server's real one here; None if it is."""
     if named is None:
-        return NotVisible("CONFIG GET dir is refused")
+        return NotVisible("the server rejected CONFIG GET dir")
     try:
         return None if used.samefile(named) else OTHER_MOUNTS
     except OSError as error:
-        return NotVisible(f"this user may not look into {named}: {error.strerror}")
+        return NotVisible(f"cannot access {named}: {error.strerror}")
 
 
 def _saved(seen_from: Path, file: str) -> Mapping[str, str] | NotVisible:
     if not file:
-        return NotVisible("it has no configuration file")
+        return NotVisible("the server was started without a config file")
     try:
         if (seen_from / file.lstrip("/")).samefile(file):
             return server_conf.read(Path(file))
@@ -121,7 +123,7 @@ def _old_snapshot(config: Mapping[str, str]) -> OldSnapshot | NotVisible | None:
             folder / config.get("appenddirname", FOLDER),
         )
     except OSError as error:
-        return NotVisible(f"this user may not look into {folder}: {error.strerror}")
+        return NotVisible(f"cannot access {folder}: {error.strerror}")
 
 
 def _age(root: Path, pid: str) -> float | None:
@@ -148,8 +150,8 @@ def _memory_limit(
     total = meminfo_sum(memory, "MemTotal")
     limits = _cgroup_limits(root, pid)
     if isinstance(total, Unseen) or (limits and min(limits) < total):
-        return (min(limits), "its cgroup") if limits else (total, "all memory of its machine")
-    return total, "all memory of its machine"
+        return (min(limits), "its cgroup") if limits else (total, "the host's total memory")
+    return total, "the host's total memory"
 
 
 def _cgroup_limits(root: Path, pid: str) -> list[int]:
@@ -179,12 +181,12 @@ def _huge_pages(root: Path) -> str | Unseen | NotVisible:
     text = _read(root / "sys/kernel/mm/transparent_hugepage/enabled")
     if isinstance(text, Unseen):
         return text
-    return text.partition("[")[2].partition("]")[0] or Unseen(f"not understood: {text}")
+    return text.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {text}")
 
 
 def _disk_free(folder: str | None) -> int | NotVisible | Unseen:
     if folder is None:
-        return NotVisible("CONFIG GET dir is refused")
+        return NotVisible("the server rejected CONFIG GET dir")
     try:
         disk = os.statvfs(folder)
     except OSError as error:

@@ -10,7 +10,6 @@ from sturdis.errors import DataError
 from sturdis.model.aof import election
 from sturdis.model.aof.election import Holding
 from sturdis.model.commands import PLAIN
-from sturdis.text.invocation import sturdis
 
 COUNT = 3
 
@@ -48,17 +47,22 @@ def undecided(group: Path, holdings: Sequence[Holding]) -> DataError:
         index for index, holding in enumerate(holdings) if holding.state in ("whole", "repaired")
     ]
     steps = [
-        f"{PLAIN.sturdis('repair', str(group / name))}    shows what of its data can be kept"
+        (
+            f"see how much of the data of {name} can be recovered:\n"
+            f"  {PLAIN.sturdis('repair', str(group / name))}"
+        )
         for name, holding in zip(SERVERS, holdings, strict=True)
         if holding.state == "damaged"
     ]
     if loadable:
         name = SERVERS[max(loadable, key=lambda number: holdings[number].position)]
         promote = PLAIN.sturdis("up", "--data", str(group), "--promote", name)
-        steps.insert(0, f"{promote}    or another server; the others' data is kept")
+        steps.insert(
+            0, (f"choose a master, such as {name}. The other servers' data is kept:\n  {promote}")
+        )
     return DataError(
         "data.undecided",
-        f"it is not known which server in {group} has the newest data; nothing was overwritten",
+        f"cannot determine which server in {group} has the newest data, so nothing was overwritten",
         why=describe(holdings),
-        do="\n".join(steps) or f"make the folders readable, then {sturdis()} up",
+        do="\nOr ".join(steps) or "make the server directories readable, then try again",
     )

@@ -49,10 +49,12 @@ def read_password(path: str) -> PasswordFile:
         if sys.stdin.isatty():
             import getpass
 
-            return PasswordFile(getpass.getpass("password: "), readable_by_all=False)
+            return PasswordFile(getpass.getpass("Password: "), readable_by_all=False)
         return _parse(path, sys.stdin.buffer)
     except (OSError, EOFError) as error:
-        raise _unusable(path, getattr(error, "strerror", None) or "nothing was typed") from error
+        raise _unusable(
+            path, getattr(error, "strerror", None) or "no password was entered"
+        ) from error
 
 
 def read_new_password(path: str) -> str:
@@ -63,7 +65,7 @@ def read_new_password(path: str) -> str:
     """
     password = read_password(path).password
     if not password.isprintable():
-        raise _unusable(path, "it holds characters that cannot be typed")
+        raise _unusable(path, "it contains non-printable characters")
     return password
 
 
@@ -99,9 +101,9 @@ def _readable_by_all(file: BinaryIO) -> bool:
 def _unusable(path: str, why: str) -> AccessError:
     return AccessError(
         "access.unreadable",
-        f"there is no password in {path!r}",
+        f"cannot read a password from {path!r}",
         why=why,
-        do="pipe the password in, or leave out --password-file and set REDISCLI_AUTH"
+        do="pipe the password to standard input, or remove --password-file and set REDISCLI_AUTH"
         if path == "-"
-        else "write the password alone into a file that only you can read, and name that",
+        else "pass a file that contains only the password, and that only you can read",
     )

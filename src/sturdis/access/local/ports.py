@@ -12,7 +12,6 @@ from typing import BinaryIO
 from sturdis.access.local import files
 from sturdis.errors import PortError
 from sturdis.model import replies
-from sturdis.text.invocation import sturdis
 
 REPLY_SECONDS = 1.0
 """Longest wait for one reply while a server starts."""
@@ -56,12 +55,12 @@ class _Connection(contextlib.AbstractContextManager["_Connection"]):
         self._socket.sendall(command)
         line = self._read.readline(LONGEST_REPLY).decode(errors="replace").rstrip("\r\n")
         if not line:
-            raise ConnectionError("the connection was closed instead of a reply")
+            raise ConnectionError("the connection was closed without a reply")
         if not line.startswith("$"):
             return line
         size = int(line[1:]) if line[1:].isdecimal() else LONGEST_TEXT + 1
         if size > LONGEST_TEXT:  # Any program may be listening on the port.
-            raise ConnectionError("it does not answer as Redis")
+            raise ConnectionError("the reply is not a valid Redis reply")
         return self._read.read(size + 2).decode(errors="replace")
 
 
@@ -260,27 +259,27 @@ def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) 
     if error.errno == errno.EADDRINUSE:
         return PortError(
             "port.taken",
-            f"port {port} is taken",
-            why=f"{_occupant(port)} listens on {address}:{port}",
+            f"port {port} is already in use",
+            why=f"{_occupant(port)} is listening on {address}:{port}",
             do=f"stop it, or choose another port with {option}",
         )
     if error.errno == errno.ENETUNREACH:
         return PortError(
             "port.refused",
-            f"nobody could connect to {address}",
-            why="the loopback interface is down, as in a new network namespace",
-            do="ip link set lo up",
+            f"clients would not be able to connect to {address}",
+            why="the loopback interface is down, which is the default in a new network namespace",
+            do="bring the interface up:\n  ip link set lo up",
         )
     if error.errno == errno.EADDRNOTAVAIL or isinstance(error, socket.gaierror):
         return PortError(
             "port.refused",
-            f"{address} cannot be listened on",
-            why="this machine has no such address",
-            do=f"{sturdis()} up --bind ADDRESS, with one that `ip address` or ifconfig shows",
+            f"cannot listen on {address}",
+            why="no network interface on this machine has that address",
+            do="pass --bind an address that `ip address` or `ifconfig` lists",
         )
     return PortError(
         "port.refused",
-        f"port {port} cannot be listened on",
+        f"cannot listen on port {port}",
         why=error.strerror or str(error),
         do=f"choose another port with {option}",
     )
@@ -300,6 +299,6 @@ def _occupant(port: int) -> str:
     try:
         reply = ping_port(LOOPBACK, port, seconds=0.5)
     except OSError:
-        return "another program"
+        return "another process"
     is_redis = reply.startswith(("+PONG", "-NOAUTH", "-LOADING", "-MISCONF", "-DENIED"))
-    return "a Redis or Valkey" if is_redis else "another program"
+    return "a Redis or Valkey server" if is_redis else "another process"

@@ -185,7 +185,7 @@ if sys.platform == "linux":
 
 def alive(pid: int) -> bool:
     """Return whether the process `pid` exists, whoever owns it."""
-    system.require_posix("work on a server's data folder")  # on Windows, signal 0 is Ctrl-C
+    system.require_posix("working with a server's data directory")  # on Windows, signal 0 is Ctrl-C
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

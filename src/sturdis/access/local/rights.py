@@ -22,7 +22,7 @@ def of_owner(folder: Path) -> Iterator[None]:
     Raises:
         OSError: The folder is not there.
     """
-    system.require_posix("work on a server's data folder")
+    system.require_posix("working with a server's data directory")
     group, groups = os.getegid(), os.getgroups()
     is_dropped = _become_owner(folder)
     if is_dropped and not _is_reachable(folder):

@@ -43,7 +43,7 @@ def state_folder() -> Path:
     with contextlib.suppress(FileExistsError):
         path.mkdir(0o700)
     if not files.is_private(path):
-        raise PermissionError(errno.EPERM, "others can write to it", str(path))
+        raise PermissionError(errno.EPERM, "the directory is writable by other users", str(path))
     return path
 
 

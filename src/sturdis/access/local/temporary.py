@@ -20,10 +20,10 @@ def temporary_folder(purpose: str) -> Iterator[Path]:
     except OSError as error:
         raise DataError(
             "data.not_writable",
-            "no temporary folder can be written, and the archive is loaded in one",
+            "cannot create a temporary directory to load the backup into",
             why=error.strerror or str(error),
-            do="set TMPDIR to a writable folder with room for the data; for a deployment in "
-            "Kubernetes, run the command with --context on your own machine",
+            do="set TMPDIR to a writable directory with enough space for the data. For a "
+            "Kubernetes deployment, run the command on your own machine with --context",
         ) from error
     with folder as path:
         yield Path(path)

@@ -54,9 +54,9 @@ def cluster_options(command: Command) -> Command:
         if spec_file or environment:
             raise UsageError(
                 "usage",
-                "--spec and --env need --context",
-                why="they name a deployment in a cluster",
-                do="add --context CONTEXT, or leave them out",
+                "--spec and --env require --context",
+                why="they select a deployment in a Kubernetes cluster",
+                do="add --context CONTEXT, or remove these options",
             )
         return command(*arguments, **others)
 
@@ -69,7 +69,7 @@ def cluster_options(command: Command) -> Command:
 
 def _make_store_optional(ctx: click.Context, _option: click.Parameter, name: str | None) -> Any:
     if name is not None:
-        ctx.default_map = {"store": "that of the deployment"}
+        ctx.default_map = {"store": "the deployment's backup"}
     return name
 
 
@@ -94,7 +94,7 @@ def _run(
         environ[debug_log.VARIABLE] = "1"
     with contextlib.ExitStack() as stack:
         cluster, spec = stack.enter_context(connect(request, load_spec(spec_file, environment)))
-        with spinner("starting a pod for the command"):
+        with spinner("Starting a pod to run the command"):
             starting = in_cluster.task(cluster, spec, environ, with_server="server" in ctx.params)
             task = stack.enter_context(starting)
         relay = _Relay(task, cluster.commands, rewrites=ctx.info_name not in WITH_DATA_IN_OUTPUT)
@@ -102,7 +102,10 @@ def _run(
             stack.callback(_save_new_ids, output, task)  # also after Ctrl-C
         status = relay.run([*typed, *implied_words(ctx, task.archived)])
     if status == errors.USAGE and relay.saw_unknown_option:
-        output.aside(f"{task.image} is an older Sturdis: update tools.image, and apply")
+        output.warning(
+            f"{task.image} contains an older version of Sturdis",
+            do=f"update tools.image in sturdis.yaml, then deploy it with `{sturdis()} apply`",
+        )
     return status
 
 
@@ -114,7 +117,10 @@ def _save_new_ids(output: Output, task: "Task") -> None:
             task.save_new_ids(state_folder(), stdin)
     except (ClusterError, OSError) as error:
         why = error.why if isinstance(error, ClusterError) else error.strerror
-        output.warning(f"no list of new ids was copied from the pod: {why}; each is ID-TIMESTAMP")
+        output.warning(
+            "cannot copy the list of new job IDs from the pod. New IDs have the form ID-TIMESTAMP",
+            why=why or "",
+        )
 
 
 def with_local_paths(text: str) -> str:
@@ -154,8 +160,9 @@ def _typed_options(ctx: click.Context) -> Iterator[str]:
             raise UsageError(
                 "usage",
                 f"{flag} cannot be combined with --context",
-                why="the command runs in a pod, on the deployment's own server and store",
-                do=f"leave out {flag}; or leave out --context, and name the STORE",
+                why="the command runs in a pod, using the deployment's own server and backup "
+                "location",
+                do=f"remove {flag}, or remove --context and pass the backup location as STORE",
             )
         value = ctx.params[name]
         if option.is_flag:

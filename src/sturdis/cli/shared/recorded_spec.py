@@ -36,8 +36,9 @@ def for_command(ctx: click.Context) -> Path | None:
         return None
     if deploys or len(specs) > 1:
         raise _choice_required(ctx, specs)
+    spec = shell_command(str(specs[0]))
     ctx.ensure_object(Output).aside(
-        f"using --spec {shell_command(str(specs[0]))}, from which the manifests here were rendered"
+        f"Using --spec {spec}, because the manifests in this directory were rendered from it."
     )
     return specs[0]
 
@@ -46,8 +47,8 @@ def _choice_required(ctx: click.Context, specs: list[Path]) -> UsageError:
     choices = " or ".join(shell_command("--spec", str(spec)) for spec in specs)
     return UsageError(
         "usage",
-        f"`{ctx.command_path}` needs --spec in this directory",
+        f"`{ctx.command_path}` requires --spec in this directory",
         why=f"there is no sturdis.yaml, and the manifests here were rendered from "
         f"{' and '.join(map(str, specs))}",
-        do=f"pass {choices}; to use the defaults instead, pass --spec /dev/null",
+        do=f"pass {choices}. To use the default settings instead, pass --spec /dev/null",
     )

@@ -29,7 +29,7 @@ def beside(
             if isinstance(notice, Ready):
                 address = Address(notice.serving.host, notice.serving.port, password=password)
                 page = running.enter_context(board.Board(command, address))
-                text = f"sturdis: {page.url}  bull-board"
+                text = f"sturdis: bull-board is running at {page.url}"
                 output.event({"event": "board", "url": page.url}, text, err=beside_command)
 
         yield notify_and_serve

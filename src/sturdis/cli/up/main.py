@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import AGE, json_option, key_option, spec_option
 from sturdis.cli.shared.output import Output
@@ -29,67 +30,87 @@ PORT = click.IntRange(0, 65535)
 @click.option(
     "--data",
     metavar="DIR",
-    help="Data folder (default: redis/ in your user data directory).",
+    help="Directory to store the data in (default: redis/ in your user data directory).",
 )
 @click.option(
     "--ephemeral",
     is_flag=True,
-    help="Use a temporary folder and free ports.",
+    help="Use a temporary data directory and free ports, for example in tests.",
 )
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server binary, or `embedded` (default: the one last used, else a tested one on "
-    "PATH, else embedded).",
+    help="Path to the Redis or Valkey binary, or `embedded` (default: the binary last used, then "
+    "a tested version on PATH, then the embedded one).",
 )
-@click.option("--port", type=PORT, metavar="PORT", help="Redis port; 0 picks one (default: 6379).")
+@click.option(
+    "--port", type=PORT, metavar="PORT", help="Port for Redis; 0 picks a free port (default: 6379)."
+)
 @click.option(
     "--metrics-port",
     type=PORT,
     metavar="PORT",
-    help="Metrics port; 0 picks one (default: 9121).",
+    help="Port for Prometheus metrics; 0 picks a free port (default: 9121).",
 )
 @click.option(
     "--bind",
     metavar="HOST",
-    help="Also listen on this IP address; needs a password.",
+    help="Also listen on this IP address. Requires --password-file.",
 )
 @click.option(
     "--password-file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="Require the password in FILE.",
+    help="Require clients to authenticate with the password in FILE.",
 )
 @click.option(
     "--archive",
     metavar="STORE",
-    help="Back up continuously to a folder or a bucket; restore if the data is gone.",
+    help="Back up continuously to this directory or bucket, and restore from it at startup if the "
+    "data is missing.",
 )
 @click.option(
     "--keep",
     type=AGE,
     metavar="AGE",
-    help="Retention of the archive (default: archive.keep if the spec sets it, else everything).",
+    help="How long to keep backups (default: archive.keep if sturdis.yaml sets it, otherwise "
+    "forever).",
 )
 @key_option
 @click.option(
-    "-d", "--detach", is_flag=True, help=f"Run in the background, until `{sturdis()} down`."
+    "-d",
+    "--detach",
+    is_flag=True,
+    help=f"Run in the background. Stop the server with `{sturdis()} down`.",
 )
-@click.option("--adopt", is_flag=True, help="Take over the server that a killed `up` left running.")
+@click.option(
+    "--adopt",
+    is_flag=True,
+    help="Take over a server that was left running when `sturdis up` was killed.",
+)
 @click.option(
     "--promote",
     type=click.Choice(["server-1", "server-2", "server-3"]),
     metavar="SERVER",
-    help="With Sentinel: make server-1, -2 or -3 the master; the others' data is kept.",
+    help="With Sentinel, start server-1, server-2 or server-3 as the master. The other servers' "
+    "data is kept.",
 )
-@click.option("--drills", is_flag=True, help="Allow fault injection; data may be lost.")
-@click.option("--board", is_flag=True, help="Also serve bull-board, from ./node_modules.")
-@click.option("--watch", is_flag=True, help="Also run `watch`, with $STURDIS_NOTIFY and its page.")
+@click.option(
+    "--drills",
+    is_flag=True,
+    help="Allow fault injection with `sturdis drill`. Drills can destroy data.",
+)
+@click.option("--board", is_flag=True, help="Also run the bull-board web UI, from ./node_modules.")
+@click.option(
+    "--watch",
+    is_flag=True,
+    help="Also run `sturdis watch` and its dashboard. Alerts are sent to $STURDIS_NOTIFY.",
+)
 @click.option(
     "--watch-port",
     type=PORT,
     metavar="PORT",
-    help="Its page's port; 0 picks one (default: 9180).",
+    help="Port for the --watch dashboard; 0 picks a free port (default: 9180).",
 )
 @json_option
 @click.argument("command_line", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND…]")
@@ -119,9 +140,11 @@ def command(
 ) -> int:
     """Start a local Redis configured for BullMQ.
 
-    The server is restarted if it exits or hangs. Ctrl-C stops it, after it has saved its data. With
-    a COMMAND, the server runs as long as that does: REDIS_URL and STURDIS_TARGET are set, and `up`
-    returns its exit status.
+    The server is restarted automatically if it exits or hangs. Press Ctrl-C to save the data and
+    stop it.
+
+    If you pass a COMMAND, it runs with REDIS_URL and STURDIS_TARGET set. The server stops when the
+    command exits, and Sturdis returns the command's exit code.
     """
     from sturdis.deploy.up.deployment import UpRequest
     from sturdis.model.spec import load
@@ -208,7 +231,7 @@ def _detached(output: Output, page: int | None) -> int:
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
-    with spinner("starting"):
+    with spinner("Starting Redis"):
         started = background.start([*_typed_options(), *(["--json"] if output.json else [])])
     logger.debug("the background process logs to %s", background.log_file())
     if isinstance(started, background.NotStarted):
@@ -217,9 +240,9 @@ def _detached(output: Output, page: int | None) -> int:
     if output.json:
         output.value(up_notices.ready_values(started))
     else:
-        output.text(up_notices.banner(started, f"{sturdis()} down       stops it"))
-        if page:
-            output.text(f"watch    http://127.0.0.1:{page}")
+        stop = screen.suggestion("Stop the server:", f"{sturdis()} down")
+        dashboard = f"http://127.0.0.1:{page}" if page else ""
+        output.text(up_notices.banner(started, stop, dashboard=dashboard))
     return OK
 
 
@@ -232,10 +255,11 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
     if command_line or "-" in map(str, files):
         raise UsageError(
             "usage",
-            f"-d and {'a command' if command_line else 'a file from standard input'} exclude each "
-            "other",
+            f"-d cannot be combined with {'a command' if command_line else 'standard input'}",
             why="a background process has no terminal",
-            do=f"{sturdis()} up -d, then run the command" if command_line else "name a file",
+            do=f"start the server first, then run your command:\n  {sturdis()} up -d"
+            if command_line
+            else "pass the path of a file instead of -",
         )
 
 
@@ -246,7 +270,7 @@ def _refuse_key_without_archive(archive: str | None) -> None:
         UsageError: `usage`.
     """
     if archive is None and click.get_current_context().params["key_files"]:
-        why = "it encrypts the archive, and there is none"
+        why = "it encrypts the backup, and no backup is configured"
         raise UsageError(
             "usage", "--key-file would have no effect", why=why, do="add --archive STORE"
         )
@@ -261,9 +285,11 @@ def _refuse_board(board: bool) -> None:
     if board:
         raise UsageError(
             "usage",
-            "-d and --board exclude each other",
-            why="the board's URL is shown only in the foreground",
-            do=f"{sturdis()} up -d, then {sturdis()} queues board",
+            "-d cannot be combined with --board",
+            why="the bull-board URL is only shown in the foreground",
+            do="start the server, then start bull-board separately:\n"
+            f"  {sturdis()} up -d\n"
+            f"  {sturdis()} queues board",
         )
 
 
@@ -281,12 +307,14 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
         output.value({"event": "restored", "time_ms": healed.time_ms, "keys": healed.keys})
     elif healed:
         moment = shown_time(healed.time_ms)
-        output.aside(f"sturdis: the data was gone; it is back from the archive as of {moment}")
+        output.aside(
+            f"sturdis: the data was missing, so it was restored from the backup as of {moment}"
+        )
         if healed.paused and healed.jobs:
-            output.aside(
-                "sturdis: its queues are paused: the archive lacks the last writes, so finished "
-                "jobs could run again. "
-                f"`{sturdis()} queues resume QUEUE` resumes one"
+            output.warning(
+                "the restored queues are paused",
+                why="the backup is missing the last writes, so finished jobs could run again",
+                do=f"check each queue, then resume it:\n  {sturdis()} queues resume QUEUE",
             )
 
 
@@ -302,15 +330,15 @@ def _refuse_contradictions(
     if ephemeral and (adopt or lasting):
         raise UsageError(
             "usage",
-            f"--ephemeral and {'--adopt' if adopt else lasting[0]} exclude each other",
-            why="an ephemeral folder is new, and removed at the end",
-            do=f"{sturdis()} up --data DIR, or {sturdis()} up --ephemeral",
+            f"--ephemeral cannot be combined with {'--adopt' if adopt else lasting[0]}",
+            why="--ephemeral creates a new data directory and deletes it on exit",
+            do="remove one of the two options",
         )
     for option, value in texts.items():
         if value == "":
             raise UsageError(
                 "usage",
                 f"{option} has an empty value",
-                why="perhaps it came from a variable that is not set",
-                do=f"give {option} a value, or leave it out",
+                why="it may come from an environment variable that is not set",
+                do=f"pass a value for {option}, or remove the option",
             )

@@ -1,13 +1,14 @@
 """What `sturdis up` prints about its server: a banner and lines of text, or JSON."""
 
+import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 
-import click
 from msgspec import structs
 
+from sturdis.cli.shared import live, progress, screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import is_terminal, paint
+from sturdis.cli.shared.terminal import paint
 from sturdis.data.archive.notices import Notice as ArchiveNotice
 from sturdis.deploy.up import supervisor
 from sturdis.deploy.up.supervisor import Notice
@@ -23,10 +24,10 @@ NotifyBoth = Callable[[Notice | ArchiveNotice], None]
 SIGKILL = 9
 
 BAR_STEPS = 100
-"""Steps of the progress bar: per cent."""
+"""Loading progress is measured in percent."""
 
 PRINTED_STEP = 25
-"""Without a terminal, loading progress is printed in steps of this many per cent."""
+"""Without a terminal, loading progress is printed in steps of this many percent."""
 
 
 def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
@@ -58,56 +59,51 @@ def json_notices(output: Output, *, beside_command: bool) -> Notify:
 
 def text_notices(output: Output, *, beside_command: bool) -> Notify:
     """Print the banner when the server is ready, and everything else as a line to stderr."""
-    progress = _Progress()
+    loading = _LoadingProgress(output)
 
     def notify(notice: Notice) -> None:
         match notice:
             case supervisor.Loading(loaded=loaded, total=total):
-                progress.show(loaded, total)
+                loading.show(loaded, total)
                 return
             case supervisor.Ready(serving=serving) if not beside_command:
-                ending = f"{sturdis()} verify     (in another terminal); Ctrl-C here stops it"
+                verify = screen.suggestion(
+                    "Check that the server is safe for BullMQ, in another terminal:",
+                    f"{sturdis()} verify",
+                )
+                ending = screen.sections(verify, "Press Ctrl-C to stop the server.")
                 text, to_stderr = banner(serving, ending), False
             case supervisor.Ready(serving=serving):
-                text, to_stderr = f"sturdis: {serving.url}  {serving.server}", True
+                running = f"sturdis: Redis is running at {serving.url} ({serving.server})"
                 # With sentinels, the note is about the password.
-                if serving.note and serving.sentinels is None:
-                    text += f"\nsturdis: {serving.note}"
+                notes = _notes(serving, "sturdis:") if serving.sentinels is None else ""
+                text, to_stderr = screen.lines(running, notes), True
             case _:
                 text, to_stderr = "\n".join(f"sturdis: {line}" for line in _lines(notice)), True
-        progress.done()
+        loading.done()
         output.text(text, err=to_stderr)
 
     return notify
 
 
-class _Progress:
+class _LoadingProgress:
     """Shows the server's loading progress: a bar on a terminal, else occasional lines."""
 
-    def __init__(self) -> None:
-        self._bar: click._termui_impl.ProgressBar[int] | None = None
+    def __init__(self, output: Output) -> None:
+        self._output = output
         self._printed = 0
 
     def show(self, loaded: int, total: int) -> None:
         share = min(BAR_STEPS * loaded // max(total, 1), BAR_STEPS)
-        if not is_terminal(sys.stderr):
-            if share >= self._printed + PRINTED_STEP:
-                self._printed = share
-                size = units.human_bytes(total)
-                click.echo(f"sturdis: loading: {share}% of {size}", err=True)
-            return
-        if self._bar is None:
-            label = f"loading {units.human_bytes(total)}"
-            self._bar = click.progressbar(length=BAR_STEPS, label=label, file=sys.stderr)
-            self._bar.__enter__()
-        self._bar.update(share - self._bar.pos)
+        if live.is_available():
+            progress.show("Loading data", min(loaded, total), total, "bytes")
+        elif share >= self._printed + PRINTED_STEP:
+            self._printed = share
+            self._output.aside(f"sturdis: loading data: {share}% of {units.human_bytes(total)}")
 
     def done(self) -> None:
         self._printed = 0
-        if self._bar is not None:
-            self._bar.update(BAR_STEPS - self._bar.pos)
-            self._bar.__exit__(None, None, None)
-            self._bar = None
+        progress.clear()
 
 
 def _lines(notice: Notice) -> Iterator[str]:
@@ -115,20 +111,21 @@ def _lines(notice: Notice) -> Iterator[str]:
         case supervisor.OfMember(member=member, notice=of_member):
             yield from (f"{member}: {line}" for line in _lines(of_member))
         case supervisor.Promoted(url=url, seconds=seconds):
-            after = f", {seconds:.1f}s after the last one ended" if seconds else ""
-            yield f"{url} is {paint('the master', 'green', sys.stderr)} now{after}"
+            after = f", {seconds:.1f}s after the previous master exited" if seconds else ""
+            yield f"{url} is now {paint('the master', 'green', sys.stderr)}{after}"
         case supervisor.Elected(master=master, why=why, holdings=holdings):
-            yield f"{master} starts as master: {why}"
+            yield f"starting {master} as master: {why}"
             yield from (f"  {line}" for line in holdings)
         case supervisor.Kept(path=path, holds=holds, removed=removed):
-            yield f"the master may lack some of its data ({holds}); a copy is kept in {path}"
-            yield from (f"removed the older copy {name} to make room" for name in removed)
+            yield f"this server may have data that the master does not have ({holds})"
+            yield f"saved a copy of its data in {path}"
+            yield from (f"deleted the older copy {name} to free up space" for name in removed)
         case supervisor.Failed(what=what, why=why):
-            yield f"{paint('cannot run', 'red', sys.stderr)}, the others go on: {what}"
+            yield f"{paint('cannot start', 'red', sys.stderr)}, continuing without it: {what}"
             yield from why.splitlines()
         case supervisor.TooBusy(seconds=seconds):
-            yield f"killed, since it has not answered for over {seconds}s"
-            yield "if a script or command takes that long, raise failover.longestScriptSeconds"
+            yield f"killed the server because it did not respond for over {seconds}s"
+            yield "if a script or command takes that long, increase failover.longestScriptSeconds"
         case GuardResult():
             yield from _repaired(notice)
         case _:
@@ -138,32 +135,33 @@ def _lines(notice: Notice) -> Iterator[str]:
 def _sentence(notice: Notice) -> str:
     match notice:
         case supervisor.Ended(status=status, wait=wait, last_words=last_words):
-            how = f"by signal {-status}" if status < 0 else f"with status {status}"
+            exited = paint(f"the server {supervisor.exit_text(status)}", "red", sys.stderr)
             soon = f"in {wait:.0f}s" if wait else "now"
             # A killed server logs nothing: its last lines are about something else.
             lines = [] if status == -SIGKILL else last_words.splitlines()
-            log = "".join(f"\n         {line}" for line in lines)
-            return f"{paint('the server ended', 'red', sys.stderr)} {how}; restarting {soon}{log}"
+            log = "".join(f"\n{screen.INDENT}{line}" for line in lines)
+            return f"{exited}, restarting {soon}{log}"
         case supervisor.ServesAgain(seconds=seconds):
-            return f"the server serves {paint('again', 'green', sys.stderr)}, after {seconds:.2f}s"
+            return f"the server is {paint('ready again', 'green', sys.stderr)} after {seconds:.2f}s"
         case supervisor.Silent(seconds=seconds):
-            return f"the server has not answered for {seconds:.0f}s, restarting it"
+            return f"the server has not responded for {seconds:.0f}s, restarting it"
         case supervisor.Overdue(seconds=seconds):
             return f"the server was not ready within {seconds:.0f}s, restarting it"
         case supervisor.Answers(reply="+PONG"):
-            return "the server answers PONG again"
+            return "the server is replying to PING with PONG again"
         case supervisor.Answers(reply=reply):
-            return f"the server answers PING with {reply.removeprefix('-')}"
+            return f"the server replied to PING with {reply.removeprefix('-')}"
         case _:
             raise TypeError(f"no sentence for {notice}")
 
 
 def _repaired(result: GuardResult) -> Iterator[str]:
     if cut := result.cut:
-        yield f"cut {cut.size} bytes off {cut.file} at byte {cut.offset}: {cut.tail.value}"
-        yield f"they are kept in {result.kept}"
+        size = units.counted(cut.size, "byte")
+        yield f"truncated {cut.file} at byte {cut.offset}, removing {size}: {cut.tail.value}"
+        yield f"the removed data is saved in {result.kept}"
     for name in result.removed:
-        yield f"removed {name}, a leftover that no server uses"
+        yield f"deleted the unused leftover file {name}"
 
 
 EVENTS: Mapping[type[Notice], str] = {
@@ -218,27 +216,43 @@ def ready_values(serving: UpServer) -> dict[str, object]:
     }
 
 
-def banner(serving: UpServer, following: str) -> str:
-    """Return the banner for a ready server; `following` is the suggested next command."""
-    untested = "" if serving.tested else ", a release that Sturdis is not tested with"
-    lasting = ", removed at the end" if serving.ephemeral else ""
-    locked = ", with a password" if serving.password_required else ""
+def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
+    """Return the screen for a ready server.
+
+    Args:
+        serving: The server.
+        following: The last of the next steps, including how to stop the server.
+        dashboard: The URL of the dashboard of `watch`, if it runs and is known.
+    """
+    untested = "" if serving.tested else "; Sturdis is not tested with this version"
+    temporary = " (deleted on exit)" if serving.ephemeral else ""
+    locked = " (password required)" if serving.password_required else ""
+    sentinels = serving.sentinels
     facts = [
-        ("server", f"{serving.server} ({serving.chosen}{untested})"),
-        ("", serving.server_path),
-        ("data", f"{serving.data}{lasting}"),
-        ("redis", f"{serving.url}  {paint('PONG', 'green')}{locked}"),
-        ("metrics", f"{serving.metrics_url}  {paint('redis_up 1', 'green')}"),
+        ("Ping", f"{paint('PONG', 'green')}{locked}"),
+        ("Server", f"{serving.server} ({serving.chosen}{untested})"),
+        ("Binary", serving.server_path),
+        ("Data", f"{serving.data}{temporary}"),
+        ("Metrics", f"{serving.metrics_url} (redis_up 1)"),
+        ("Sentinels", f"{sentinels} (master name: {sentinels.master_name})" if sentinels else ""),
+        ("Dashboard", dashboard),
     ]
-    if serving.sentinels:
-        name = serving.sentinels.master_name
-        facts.append(("sentinel", f"{serving.sentinels}  master {name}"))
-    if serving.drills:
-        facts.append(("drills", f"allowed: {sturdis()} drill run kill-9 --target up"))
-    if serving.note:
-        facts.append(("note", serving.note))
-    facts += [
-        ("workers", f"{sturdis()} connect    prints their connection, for Node or Python"),
-        ("next", following),
-    ]
-    return "\n".join(f"{label:<9}{text}" for label, text in facts)
+    drills = screen.suggestion(
+        "Fault injection is allowed on this server. Run a drill:",
+        f"{sturdis()} drill run kill-9 --target up",
+    )
+    connect = screen.suggestion(
+        "Print the connection code for your Node or Python workers:", f"{sturdis()} connect"
+    )
+    return screen.sections(
+        screen.headline(f"Redis is running at {serving.url}", "green"),
+        screen.fields(facts),
+        _notes(serving, "Note:"),
+        screen.lines(drills if serving.drills else "", connect, following),
+    )
+
+
+def _notes(serving: UpServer, label: str) -> str:
+    """Return the server's notes. Each is one line, and may be followed by indented commands."""
+    notes = re.split(r"\n(?! )", serving.note)
+    return screen.lines(*(screen.advice(note, label) for note in notes if note))

@@ -50,7 +50,8 @@ def beside(
                 try:
                     running.enter_context(watching)
                 except SturdisError as error:  # no reason to stop the server
-                    output.warning(f"nothing is watched: {error.what}: {error.why}; {error.do}")
+                    text = f"monitoring was not started: {error.what}"
+                    output.warning(text, why=error.why, do=error.do)
 
         yield notify_and_watch
 
@@ -75,7 +76,9 @@ def _watching(
         target = TargetRequest(address, request.password)
         watcher = stack.enter_context(Watcher(target, request.spec, named, output.warning))
         page = stack.enter_context(Page(watcher, "127.0.0.1", port))
-        event({"event": "watch", "url": page.url}, f"sturdis: {page.url}  the page of watch")
+        event(
+            {"event": "watch", "url": page.url}, f"sturdis: the dashboard is running at {page.url}"
+        )
         stop = threading.Event()
         rounds = threading.Thread(target=watcher.run, args=(stop, show), daemon=True)
         rounds.start()

@@ -28,11 +28,17 @@ def refuse_idle_keep(request: "UpRequest") -> None:
         UsageError: `usage`.
     """
     if request.archive is None:
-        why, do = "there is no archive", "add --archive STORE"
+        why, do = "no backup is configured", "add --archive STORE"
     elif not request.spec.archive.prove:
-        why, do = "only a proven archive is pruned", "remove `archive.prove: false` from the spec"
+        why, do = (
+            (
+                "old backups are only deleted after a restore test, and those tests are turned off",
+                "turned off",
+            ),
+            "remove `archive.prove: false` from sturdis.yaml",
+        )
     elif not request.keep:
-        why, do = "it is zero", "name an age such as 30d"
+        why, do = "its value is zero", "pass a duration such as 30d"
     else:
         return
     raise UsageError("usage", "--keep would have no effect", why=why, do=do)

@@ -59,9 +59,9 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
     except OSError as error:
         raise OutputError(
             "output.file",
-            "the messages of an up in the background cannot be kept",
+            "cannot open the log file for the background server",
             why=f"{error.filename}: {error.strerror}",
-            do=f"{sturdis()} up    without -d",
+            do=f"run the server in the foreground, without -d:\n  {sturdis()} up",
         ) from error
     with log:
         log_offset = log.tell()
@@ -130,9 +130,10 @@ def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProces
             return process
     raise UsageError(
         "usage",
-        f"no `up` runs at {chosen.address}",
-        why=f"only a server that `{sturdis()} up` runs on this machine can be stopped",
-        do=f"{sturdis()} status    lists them",
+        f"no local server is running at {chosen.address}",
+        why=f"this command only stops servers that were started with `{sturdis()} up` on this "
+        "machine",
+        do=f"list the local servers:\n  {sturdis()} status",
     )
 
 
@@ -171,6 +172,6 @@ def _status(server: UpServer) -> Status:
     except SturdisError as error:
         return Status(server, f"{error.what}: {error.why}")
     if not isinstance(info, dict):
-        return Status(server, "INFO is refused")
+        return Status(server, "the server rejected the INFO command")
     fields = ("uptime_in_seconds", "used_memory", "maxmemory")
     return Status(server, "", *(replies.number(info, field) for field in fields))

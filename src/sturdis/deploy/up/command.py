@@ -8,7 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 
 from sturdis.access.local import process, signals
 from sturdis.errors import CommandError
-from sturdis.text.invocation import sturdis
 
 
 class CommandBeside:
@@ -36,9 +35,9 @@ class CommandBeside:
         except OSError as error:
             raise CommandError(
                 "command.not_found",
-                f"the command {self.words[0]} cannot be started",
+                f"cannot run the command {self.words[0]}",
                 why=error.strerror or str(error),
-                do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
+                do="check that the command is executable and on PATH, or pass its full path",
             ) from error
         threading.Thread(target=lambda: ended(command.wait()), daemon=True).start()
 

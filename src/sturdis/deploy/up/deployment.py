@@ -77,9 +77,10 @@ def refuse_open(request: UpRequest) -> None:
         return
     raise UsageError(
         "usage",
-        f"listening on {request.bind} needs a password",
+        f"listening on {request.bind} requires a password",
         why="anyone who can reach this machine could read and delete every job",
-        do=PLAIN.sturdis("up", "--bind", request.bind, "--password-file", "FILE"),
+        do="write a password to a file, and pass it:\n  "
+        + PLAIN.sturdis("up", "--bind", request.bind, "--password-file", "FILE"),
     )
 
 
@@ -96,30 +97,39 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
     if request.promote is not None and request.spec.topology != "sentinel":
         raise UsageError(
             "usage",
-            "--promote applies to several servers",
-            why="the spec does not have topology: sentinel",
-            do="add --spec FILE with the deployment's spec, or leave out --promote",
+            "--promote only works with a Sentinel deployment",
+            why="the config file does not set topology: sentinel",
+            do="pass the deployment's config file with --spec FILE, or remove --promote",
         )
     reasons = {
-        "--adopt": (request.adopt, "its processes end with the `up` that started them"),
+        "--adopt": (
+            request.adopt,
+            (
+                "the master accepts writes while any replica responds, even if the backup is behind",
+                "adopt",
+            ),
+        ),
         "--archive with archive.maxLoss": (
             request.archive is not None and request.spec.archive.max_loss is not None,
-            "the master accepts writes while any replica answers, whatever the archive has",
+            (
+                "the master accepts writes as long as any replica responds, even if the backup is "
+                "behind"
+            ),
         ),
-        "--bind": (request.bind is not None, "its sentinels name servers by 127.0.0.1"),
-        "--board": (board, "the page does not follow a failover"),
+        "--bind": (request.bind is not None, "the sentinels advertise the servers as 127.0.0.1"),
+        "--board": (board, "bull-board does not switch to the new master after a failover"),
         "--drills": (
             request.drills,
-            f"`{sturdis()} drill run failover` starts servers and sentinels of its own",
+            f"`{sturdis()} drill run failover` starts its own servers and sentinels",
         ),
     }
     for option, (is_given, why) in reasons.items():
         if is_given and request.spec.topology == "sentinel":
             raise UsageError(
                 "usage",
-                f"{option} does not apply to a spec with topology: sentinel",
+                f"{option} cannot be used with topology: sentinel",
                 why=why,
-                do=f"leave out {option.split()[-1]}",
+                do=f"remove {option.split()[-1]}",
             )
 
 
@@ -132,7 +142,9 @@ def adopted_offer(folder: DataFolder) -> Offer:
     """
     record = folder.record()
     if record is None:
-        raise _not_ours(folder, "the folder does not say which server it is")
+        raise _not_ours(
+            folder, "the data directory has no record of which server binary is running"
+        )
     (recorded,) = binaries.offers(None, record, folder.path)
     return Offer(OfferOrigin.ADOPTED, recorded.server)
 
@@ -154,28 +166,32 @@ def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddres
             raise _denied(folder, reply)
         info = ports.server_info(probe_address)
     except (OSError, ValueError) as error:
-        raise _not_ours(folder, f"it does not answer at {holder}: {error}") from error
+        raise _not_ours(folder, f"it is not responding at {holder}: {error}") from error
     pid = info.get("process_id")
     if pid != str(folder.left_behind) or not ports.runs_with(info, folder.conf):
-        raise _not_ours(folder, f"another server, process {pid}, answers at {holder}")
+        raise _not_ours(folder, f"a different server (process {pid}) is listening at {holder}")
     return probe_address
 
 
 def _not_ours(folder: DataFolder, why: str) -> DataError:
     return DataError(
         "data.locked",
-        f"the server on {folder.path} cannot be adopted",
+        f"cannot adopt the server that uses {folder.path}",
         why=why,
-        do=f"kill {folder.left_behind}    (it saves its data and exits), then {sturdis()} up",
+        do="stop that server, which saves its data before it exits:\n"
+        f"  kill {folder.left_behind}\n"
+        "Then start a new one:\n"
+        f"  {sturdis()} up",
     )
 
 
 def _denied(folder: DataFolder, reply: str) -> AccessError:
     return AccessError(
         "access.denied",
-        f"the server on {folder.path} denies access",
+        f"cannot authenticate with the server that uses {folder.path}",
         why=reply.removeprefix("-"),
-        do=f"{sturdis()} up --adopt --password-file FILE, with the password it was started with",
+        do="pass the password that the server was started with:\n"
+        f"  {sturdis()} up --adopt --password-file FILE",
     )
 
 
@@ -211,12 +227,18 @@ class Deployment:
         notes = [note for note in (self._full_memory_note(), self.host.note) if note]
         if self.folder.is_open:
             close = shell_command("chmod", "700", str(self.folder.path))
-            notes.append(f"other users of this machine may look into the data folder: {close}")
+            notes.append(
+                "other users on this machine can access the data directory. Restrict it:\n"
+                f"  {close}"
+            )
         try:
             self.stack.enter_context(running.announced(entry))
         except OSError as error:
-            notes.append(f"other commands need the address: {error.filename}: {error.strerror}")
-        return replace(self.planned, note="; ".join(notes))
+            notes.append(
+                "other commands cannot find this server automatically, so pass them its URL "
+                f"({error.filename}: {error.strerror})"
+            )
+        return replace(self.planned, note="\n".join(notes))
 
     def _start_archiver(
         self, store: "Store", address: Address, notify: Callable[[Notice], None]
@@ -243,8 +265,9 @@ class Deployment:
             return ""
         setting = "limit" if self.request.spec.memory.maxmemory is None else "maxmemory"
         return (
-            f"it refuses new jobs: {human_bytes(used)} are in use, and maxmemory is "
-            f"{human_bytes(limit)}. Raise memory.{setting} in the spec, then {sturdis()} up"
+            f"the server is out of memory and rejects new jobs: it uses {human_bytes(used)}, and "
+            f"maxmemory is {human_bytes(limit)}. Increase memory.{setting} in sturdis.yaml, then "
+            "restart the server"
         )
 
 
@@ -327,9 +350,9 @@ def require_command(request: UpRequest) -> None:
     if request.command and shutil.which(request.command[0]) is None:
         raise CommandError(
             "command.not_found",
-            f"there is no command {request.command[0]}",
-            why="it is neither on PATH nor the path of a program",
-            do=f"{sturdis()} up -- COMMAND, with a program on PATH or its path",
+            f"command not found: {request.command[0]}",
+            why="it is not on PATH, and it is not the path of an executable file",
+            do="check the spelling of the command, or pass its full path",
         )
 
 
@@ -340,9 +363,10 @@ def _open_folder(request: UpRequest) -> DataFolder:
     if data_folder.is_group(path):
         raise SpecError(
             "spec.topology",
-            f"{path} has the data of a Sentinel deployment",
-            why="the spec does not have topology: sentinel",
-            do=data_folder.group_start(path),
+            f"{path} contains data from a Sentinel deployment",
+            why="the config file does not set topology: sentinel",
+            do=f"start it with a config file that sets topology: sentinel:\n"
+            f"  {data_folder.group_command(path)}",
         )
     return data_folder.open_folder(path, adopt=request.adopt)
 
@@ -360,10 +384,13 @@ def folder_of(request: UpRequest) -> Path:
             copy = shell_command("cp", "-a", f"{path}/.", "NEW")
             raise SpecError(
                 "spec.topology",
-                f"{path} is a part of the Sentinel deployment in {group}",
-                why="what a server writes there by itself would be replaced at the next start",
-                do=f"mkdir NEW && {copy} && {sturdis()} up --data NEW"
-                f"    runs a copy of this server alone\n{data_folder.group_start(group)}",
+                f"{path} is part of the Sentinel deployment in {group}",
+                why="anything that a standalone server writes there would be overwritten the "
+                "next time the deployment starts",
+                do="to run this server on its own, use a copy of its data:\n"
+                f"  mkdir NEW && {copy} && {sturdis()} up --data NEW\n"
+                "Or start the whole deployment, where FILE sets topology: sentinel:\n"
+                f"  {data_folder.group_command(group)}",
             )
         return path
     try:
@@ -371,9 +398,9 @@ def folder_of(request: UpRequest) -> Path:
     except RuntimeError as error:
         raise DataError(
             "data.not_writable",
-            "there is no folder for the data",
-            why="HOME is not set, and this user has no home folder",
-            do=f"{sturdis()} up --data DIR",
+            "cannot find a default data directory",
+            why="HOME is not set, and this user has no home directory",
+            do=f"specify a data directory:\n  {sturdis()} up --data DIR",
         ) from error
 
 

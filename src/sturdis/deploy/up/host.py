@@ -143,9 +143,9 @@ class LocalHost:
         except OSError as error:
             raise ServerError(
                 "server.missing",
-                f"{self._server.path} cannot be started",
+                f"cannot start {self._server.path}",
                 why=error.strerror or str(error),
-                do=f"{sturdis()} up --server PATH",
+                do=f"specify a working Redis or Valkey binary:\n  {sturdis()} up --server PATH",
             ) from error
 
     def act(self, action: Action) -> None:

@@ -23,7 +23,6 @@ from sturdis.errors import DataError, PortError, ServerError, SturdisError, supp
 from sturdis.model import liveness, servers, spec
 from sturdis.model.commands import PLAIN
 from sturdis.model.liveness import Limits
-from sturdis.text.invocation import sturdis
 
 IN_USE = "Address already in use"
 """What servers log when their port is taken: strerror(EADDRINUSE)."""
@@ -118,7 +117,7 @@ def _act(
 def _outcome(state: RunState, host: LocalHost, limits: Limits) -> int:
     unclean = state.reason is EndReason.ASKED and state.server_status != 0
     if unclean or state.reason in (EndReason.NOT_READY, EndReason.SERVER_EXITED):
-        raise _failure(state, limits, host.log_tail() or "its log is empty", host.data)
+        raise _failure(state, limits, host.log_tail() or "the server's log is empty", host.data)
     return 128 - state.status if state.status < 0 else state.status
 
 
@@ -126,17 +125,17 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
     if state.reason is EndReason.NOT_READY:
         return ServerError(
             "server.not_ready",
-            f"the server did not answer PONG within {limits.start:.0f}s",
+            f"the server did not reply to PING with PONG within {limits.start:.0f}s",
             why=last_words,
-            do=f"raise memory.limit in the spec, which also raises this time limit, then "
-            f"{sturdis()} up",
+            do="increase memory.limit in sturdis.yaml, which also extends this timeout, and "
+            "start the server again",
         )
     if state.reason is EndReason.SERVER_EXITED and IN_USE in last_words:
         return PortError(
             "port.lost",
-            "another program took the server's port",
+            "another process took the server's port during startup",
             why=last_words,
-            do=f"{sturdis()} up again, or choose another port with --port",
+            do="try again, or choose another port with --port",
         )
     if state.reason is EndReason.SERVER_EXITED and re.search(servers.LOADING_FAILED, last_words):
         # The AOF guard does not read the base file; only the server verifies its checksum.
@@ -144,13 +143,14 @@ def _failure(state: RunState, limits: Limits, last_words: str, data: str) -> Stu
             "data.corrupt",
             f"the server cannot load the append-only file in {data}",
             why=last_words,
-            do=f"{PLAIN.sturdis('repair', data)}    shows what of it can be kept, and asks",
+            do="see how much of the data can be recovered (you are asked before anything is "
+            "changed):\n"
+            f"  {PLAIN.sturdis('repair', data)}",
         )
-    code = state.server_status
-    suffix = " when asked to stop" if state.reason is EndReason.ASKED else ""
+    suffix = " while shutting down" if state.reason is EndReason.ASKED else ""
     return ServerError(
         "server.exited",
-        f"the server ended {f'by signal {-code}' if code < 0 else f'with status {code}'}{suffix}",
+        f"the server {supervisor.exit_text(state.server_status)}{suffix}",
         why=last_words,
-        do=f"fix the problem that its last log lines name, then {sturdis()} up",
+        do="fix the problem shown in the log lines above, then start the server again",
     )

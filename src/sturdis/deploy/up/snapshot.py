@@ -42,7 +42,10 @@ def compare(folder: DataFolder, server: Server) -> str:
     contents = survey(folder.path)
     if unloaded := forms.passed_over(contents):
         doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
-        return f"a server once started empty beside {unloaded.name}: {doctor_command}"
+        return (
+            f"a server was once started without loading the data in {unloaded.name}. Inspect it:\n"
+            f"  {doctor_command}"
+        )
     note = forms.newer_beside(contents)
     if not note or contents.newest is None or not contents.newest.is_snapshot:
         return note

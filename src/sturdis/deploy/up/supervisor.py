@@ -434,3 +434,8 @@ def _server_exited(state: RunState, status: int) -> Step:
         return waiting, (ended, Schedule(wait, RestartDue(state.life)))
     started, actions = _start(waiting, state.life + 1)
     return started, (ended, *actions)
+
+
+def exit_text(status: int) -> str:
+    """Return how a process exited, to follow its name; `status` is negative for a signal."""
+    return f"was killed by signal {-status}" if status < 0 else f"exited with code {status}"

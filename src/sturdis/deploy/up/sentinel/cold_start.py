@@ -87,15 +87,16 @@ def elect(
     is_replaced = named is not None and named != source
     last_master = holdings[named or 0]
     reasons = {
-        "it was chosen with --promote": promote is not None,
-        f"{members.SERVERS[source]} cannot run, and its data was copied": master != source,
-        "it alone has data; later writes that only the others had are lost": is_replaced
+        "it was selected with --promote": promote is not None,
+        f"{members.SERVERS[source]} cannot start, so its data was copied to this server": master
+        != source,
+        "no other server has data; later writes that only they had are lost": is_replaced
         and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
-        "the last master has the data of another deployment": is_replaced
+        "the previous master contains data from a different deployment": is_replaced
         and named in election.foreign(holdings),
-        f"the data of the last master is {last_master.state}": is_replaced
+        f"the previous master's data is {last_master.state}": is_replaced
         and last_master.state != "whole",
-        "it is further along than the last master": is_replaced,
+        "it has newer data than the previous master": is_replaced,
     }
     surprise = next((reason for reason, applies in reasons.items() if applies), "")
     return Outcome(
@@ -108,9 +109,9 @@ def _chosen(name: str, holdings: Sequence[Holding]) -> int:
     if holding is None or holding.state not in ("whole", "repaired"):
         raise UsageError(
             "usage",
-            f"{name} has no data that a server can start with",
+            f"cannot promote {name} because it has no usable data",
             why=members.describe(holdings),
-            do="choose another server for --promote, or repair this one first",
+            do="pass another server to --promote, or repair this server's data first",
         )
     return members.SERVERS.index(name)
 

@@ -97,10 +97,12 @@ def _require_new(path: Path) -> None:
         copied = shell_command("cp", "-a", str(path), first)
         raise SpecError(
             "spec.topology",
-            f"{path} has the data of a single server",
-            why="the spec has topology: sentinel, whose servers have a folder each",
-            do=f"mkdir {shell_command(str(new))} && {copied}\n"
-            f"{PLAIN.sturdis('up', '--data', str(new))}    then begins with the copy",
+            f"{path} contains data from a single server",
+            why="the config file sets topology: sentinel, which needs a separate directory for "
+            "each server",
+            do="copy the data to a new directory, and start from the copy:\n"
+            f"  mkdir {shell_command(str(new))} && {copied}\n"
+            f"  {PLAIN.sturdis('up', '--data', str(new))}",
         )
     if sentinel_folder(path, 0).name in names:
         new = path.with_name(f"{path.name}-new")
@@ -111,18 +113,22 @@ def _require_new(path: Path) -> None:
         raise DataError(
             "data.foreign",
             f"{path / RECORD} is missing or damaged",
-            why="it says how the servers and sentinels find each other; their data is still there",
-            do=f"mkdir -m 700 {shell_command(str(new))} && {copied}\n"
-            f"{data_folder.group_start(new)}; it begins with the newest data",
+            why="this file records the addresses of the servers and sentinels. Their data is "
+            "still there",
+            do="copy the data to a new directory:\n"
+            f"  mkdir -m 700 {shell_command(str(new))} && {copied}\n"
+            "Then start from the copy, where FILE sets topology: sentinel. The newest data "
+            "is used:\n"
+            f"  {data_folder.group_command(new)}",
         )
     expected = {RECORD, f"{RECORD}.new", PASSWORD}
     expected |= {server_folder(path, number).name for number in range(SERVERS)}
     if unexpected := sorted(names - expected):
         raise DataError(
             "data.foreign",
-            f"{path} holds other files",
+            f"{path} contains unrelated files",
             why=f"found {', '.join(unexpected[: data_folder.NAMES_SHOWN])}",
-            do=f"{sturdis()} up --data DIR, with a new or empty folder",
+            do=f"use a new or empty directory:\n  {sturdis()} up --data DIR",
         )
 
 
@@ -154,9 +160,9 @@ def open_password(path: Path, wanted: str | None) -> str:
     if wanted not in (None, password):
         raise AccessError(
             "access.denied",
-            f"the deployment in {path} has another password",
-            why=f"its sentinels remember the one in {file}",
-            do=f"{sturdis()} up    without --password-file",
+            f"the deployment in {path} uses a different password",
+            why=f"its sentinels are configured with the password in {file}",
+            do="run the command again without --password-file",
         )
     return password
 

@@ -141,11 +141,14 @@ class Monitor:
         if lost is None:
             return ""
         if not any(map(self._can_take_over, self._replicas())):
-            return "the master was lost, and no running replica had its last position"
+            return "the master went down, and no running replica had its latest writes"
         if self._has_ended and not is_port_free(self.master):
-            return "the master was lost, and another program took its port"
+            return "the master went down, and another process took its port"
         if time.monotonic() - lost > PATIENCE:
-            return f"the master was lost, and the sentinels promoted none within {PATIENCE:.0f}s"
+            return (
+                "the master went down, and the sentinels did not promote a replica within "
+                f"{PATIENCE:.0f}s"
+            )
         return ""
 
     def kill_silent(self) -> None:

@@ -42,7 +42,8 @@ class Publication:
             metrics_url=f"http://{LOOPBACK}:{self._metrics.port}/metrics",
             ephemeral=self._request.ephemeral,
             sentinels=group.addresses,
-            note=f"the password is in {group.password_file}" + (copies and f"; kept: {copies}"),
+            note=f"the password is stored in {group.password_file}"
+            + (copies and f"\ndata saved during failovers: {copies}"),
             first_url=master.at.url if self._last is None else self._last.first_url,
             password_file=str(group.password_file),
         )

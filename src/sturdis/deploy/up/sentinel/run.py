@@ -174,8 +174,10 @@ class _Run:
         """Call another election unless the master loaded its data. No replica has synced yet."""
         name = self._group.master.name
         if self._should_continue and not self._monitor.has_elected_data(self._site.path / name):
-            self._site.unloadable[name] = "its files changed between the election and its start"
-            self._election = f"{name} started without the data that it was elected for"
+            self._site.unloadable[name] = (
+                "its files changed after it was elected and before it started"
+            )
+            self._election = f"{name} was elected master, but started without the expected data"
 
     @property
     def _should_continue(self) -> bool:
