@@ -40,7 +40,7 @@ def move(language: str, folder: Path) -> str:
         wait_for_events(log, Done, JOBS)
         command = (*STURDIS, "migrate", "--from", url(old), "--to", url(new), "--forward", "--yes")
         with subprocess.Popen(command, stdout=output, stderr=subprocess.DEVNULL) as moving:
-            wait_until(lambda: "moved " in printed.read_text(), "the server has moved")
+            wait_until(lambda: "Migrated" in printed.read_text(), "the server has moved")
             wait_for_events(log, Done, events_in(log, Done) + JOBS)
             jobs.stop_adding()
             jobs.wait_until_added(PATIENCE)

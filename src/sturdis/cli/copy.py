@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
@@ -22,12 +23,15 @@ if TYPE_CHECKING:
 @click.argument("folder", type=click.Path(path_type=Path), metavar="DIR")
 @click.pass_obj
 def command(output: Output, target: str | None, folder: Path, place: Place) -> None:
-    """Back up a running server once, to a folder.
+    """Make a one-time copy of a running server's data.
 
-    Rewrites the append-only file, which needs disk space for a second one, and copies it to DIR
-    (empty or new) while the server keeps serving. The copy has every write acknowledged before it
-    began, and `up --data DIR` starts on it. Needs Redis 7 or newer, on this machine or in
-    the pod of --context.
+    Rewrites the append-only file and copies it to DIR, which must be empty or new. The server keeps
+    running, but needs enough disk space for a second append-only file. The copy contains every
+    write that was acknowledged before it started. To start a server from the copy, run
+    `sturdis up --data DIR`.
+
+    Requires Redis 7 or later. The server must run on this machine, or in a pod that you select with
+    --context.
     """
     from sturdis.data.copy import run
 
@@ -57,10 +61,10 @@ def _text(copied: "Copied") -> str:
 
     size = units.human_bytes(copied.size)
     named = () if installed_server(Path(copied.folder)) else ("--server", "PATH")
-    return "\n".join(
-        (
-            f"copied   {copied.address}, {len(copied.files)} files, {size}",
-            f"to       {copied.folder}",
-            f"next     {PLAIN.sturdis('up', '--data', copied.folder, *named)}",
-        )
+    files = units.counted(len(copied.files), "file")
+    return screen.sections(
+        screen.headline(f"Copied {copied.address} to {copied.folder} ({files}, {size}).", "green"),
+        screen.suggestion(
+            "To start a server from the copy:", PLAIN.sturdis("up", "--data", copied.folder, *named)
+        ),
     )

@@ -11,7 +11,8 @@ import click
 from click.core import ParameterSource
 from msgspec import structs
 
-from sturdis.cli.shared import completion
+from sturdis import former
+from sturdis.cli.shared import completion, progress, screen
 from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import (
     ClusterOptions,
@@ -20,13 +21,13 @@ from sturdis.cli.shared.options import (
     json_option,
     spec_option,
 )
-from sturdis.cli.shared.output import Output, labelled
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import OPTION, TargetCommand
 from sturdis.cli.shared.terminal import columns, is_terminal, paint
 from sturdis.errors import SturdisError, UsageError
-from sturdis.former.screens import LiveLine
 from sturdis.model.report import Verdict, exit_status, tally
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
     from sturdis.drill.report import Choices, StoredRun
@@ -38,13 +39,18 @@ COLOURS = {Verdict.PASS: "green", Verdict.UNKNOWN: "yellow", Verdict.FAIL: "red"
 SHOWN = 6
 """Most reasons that are shown for a run; `drill report` shows all."""
 
-NAME, TEXT = 20, 78
-"""Column widths in `drill list -v`: the drill's name, and its description."""
+NAME = 20
+"""Columns that `drill list` leaves for a drill's name."""
 
 
 @click.group(cls=FoldingGroup)
 def command() -> None:
-    """Inject faults into a test server, and count lost jobs. A drill can destroy its data."""
+    """Inject faults into a test server and count lost jobs.
+
+    A drill runs BullMQ jobs while it causes a failure, such as a crash, a full disk or a network
+    outage. It then checks what happened to every job. Drills can destroy data, so they only run on
+    a temporary server or on a server that you have marked for drills.
+    """
 
 
 class DrillCommand(TargetCommand):
@@ -55,8 +61,8 @@ class DrillCommand(TargetCommand):
         self.params[0] = click.Option(
             [OPTION],
             metavar="TARGET",
-            help="`local`, a temporary server (default); or `up` or the address of an "
-            "`up --drills`.",
+            help="Server to run the drill on: `local` for a temporary server, or `up` or a Redis "
+            "URL for a server started with `sturdis up --drills` (default: local).",
         )
 
 
@@ -66,13 +72,14 @@ _TARGET_OPTIONS: "tuple[Callable[[Any], Any], ...]" = (
         "--hooks",
         metavar="FILE",
         envvar="STURDIS_DRILL_HOOKS",
-        help="Commands that control the cluster's nodes (default: $STURDIS_DRILL_HOOKS).",
+        help="YAML file with the commands that control the cluster's nodes "
+        "(default: $STURDIS_DRILL_HOOKS).",
     ),
     spec_option(),
     click.option(
         "--server",
         metavar="PATH",
-        help="Server binary for a local drill, or `embedded`.",
+        help="Redis or Valkey binary for the temporary server, or `embedded`.",
     ),
 )
 
@@ -118,19 +125,24 @@ def _refuse_hooks_without_cluster() -> None:
     if typed is ParameterSource.COMMANDLINE:
         raise UsageError(
             "usage",
-            "--hooks needs --context",
-            why="its commands control the nodes of a cluster, and no cluster is named",
-            do="name the cluster with --context, or leave --hooks out",
+            "--hooks requires --context",
+            why="hooks control the nodes of a Kubernetes cluster, but no cluster was specified",
+            do="specify the cluster with --context, or remove --hooks",
         )
 
 
 @command.command(name="list", cls=DrillCommand)
 @target_options
-@click.option("-v", "--verbose", is_flag=True, help="Show what each drill expects and needs.")
+@click.option(
+    "-v", "--verbose", is_flag=True, help="Show each drill's full description and requirements."
+)
 @json_option
 @click.pass_obj
 def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) -> None:
-    """List the drills, and whether each can run here."""
+    """List the available drills.
+
+    Shows what each built-in drill does, and whether it can run on this machine or cluster.
+    """
     from sturdis.drill import run as drill_run
 
     listed = drill_run.list_drills(choices)
@@ -139,28 +151,32 @@ def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) ->
     elif verbose:
         output.text("\n\n".join(map(listed_text, listed)))
     else:
-        output.text("\n".join([*map(_listed_line, listed), "add -v for full descriptions"]))
+        rows = ((paint(drill.scenario.name, "cyan"), _summary(drill)) for drill in listed)
+        hint = "Add --verbose for full descriptions."
+        output.text(screen.sections(screen.table(("drill", "description"), rows), hint))
 
 
-def _listed_line(listed: "ListedDrill") -> str:
-    """Return a drill on one line: the start of its hypothesis, or why it cannot run."""
-    lacking = listed.lacking and f"cannot run here: {'; '.join(listed.lacking)}"
+def _summary(listed: "ListedDrill") -> str:
+    """Return what fits on one line: the drill's first sentence, or why it cannot run."""
+    lacking = listed.lacking and f"Cannot run here: {'; '.join(listed.lacking)}"
+    first_sentence = " ".join(listed.scenario.hypothesis.split()).partition(". ")[0]
     about = textwrap.shorten(
-        lacking or listed.scenario.hypothesis, columns(sys.stdout) - NAME, placeholder=" …"
+        lacking or first_sentence.removesuffix("."), columns(sys.stdout) - NAME, placeholder=" …"
     )
-    name = paint(f"{listed.scenario.name:<{NAME - 1}}", "cyan")
-    return f"{name} {paint(about, 'yellow') if lacking else about}"
+    return paint(about, "yellow") if lacking else about
 
 
 def listed_text(listed: "ListedDrill") -> str:
     """Return a drill as text: what it expects, what it needs, and what of that is missing."""
     scenario = listed.scenario
-    first, *rest = textwrap.wrap(" ".join(scenario.hypothesis.split()), TEXT)
-    rest.append(f"needs: {', '.join(need.value for need in scenario.needs) or 'nothing'}")
-    if listed.lacking:
-        rest.append(f"{paint('cannot run here:', 'yellow')} {'; '.join(listed.lacking)}")
-    head = f"{paint(f'{scenario.name:<{NAME}}', 'cyan')}{first}"
-    return "\n".join([head, *(" " * NAME + line for line in rest)])
+    needs = ", ".join(need.value for need in scenario.needs) or "nothing"
+    lacking = f"{paint('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
+    about = screen.lines(
+        " ".join(scenario.hypothesis.split()),
+        f"Requires: {needs}",
+        lacking if listed.lacking else "",
+    )
+    return screen.lines(paint(scenario.name, "cyan"), screen.paragraph(about, screen.INDENT))
 
 
 def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
@@ -179,24 +195,32 @@ def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
 
 @command.command(cls=DrillCommand)
 @target_options
-@click.option("--all", "every", is_flag=True, help="Run every drill that suits the target.")
+@click.option("--all", "every", is_flag=True, help="Run every drill that the server supports.")
 @click.option(
     "--seed",
     type=int,
     metavar="N",
-    help="Seed for the faults and jobs (default: random).",
+    help="Random seed for the faults and jobs, to repeat a run (default: random).",
 )
-@click.option("--rounds", type=int, metavar="N", help="How many times to inject the fault.")
-@click.option("--no-guard", is_flag=True, help="Skip the check of the data before each start.")
+@click.option(
+    "--rounds",
+    type=int,
+    metavar="N",
+    help="How many times to inject the fault (default: set by the drill).",
+)
+@click.option(
+    "--no-guard", is_flag=True, help="Skip the startup AOF check, to see what happens without it."
+)
 @click.option(
     "--configuration",
     metavar="NAME",
-    help="Use another kind of deployment's server settings.",
+    help="Run the server with the settings of another kind of deployment, for comparison.",
 )
 @click.option(
     "--modules",
     metavar="DIR",
-    help="Project whose Node BullMQ to use (default: examples/bullmq, or the current folder).",
+    help="Node.js project whose BullMQ version generates the load (default: examples/bullmq, or "
+    "the current directory).",
 )
 @click.option("--keep", is_flag=True, help="Keep the server's data even if the drill passes.")
 @json_option
@@ -214,27 +238,29 @@ def run(
     keep: bool,
     drills: tuple[str, ...],
 ) -> int:
-    """Run drills by name, or from YAML files.
+    """Run drills by name or from YAML files.
 
-    Ctrl-C undoes the fault and exits. Targets that are not marked for drills are refused.
+    By default, each drill runs on a temporary server. Any other server must be marked for drills.
+    Press Ctrl-C to undo the fault and exit.
 
-    Exit status: 1 if a drill fails, else 3 if a result is unknown.
+    Exit code: 1 if a drill fails, or 3 if none fails but a result is unknown.
     """
     from sturdis.drill import run as drill_run
 
     if every == bool(drills):
         raise UsageError(
             "usage",
-            "--all is given, and drills are named" if every else "no drill is named",
-            why="name some drills, or run all",
-            do=f"{sturdis()} drill run kill-9, or --all; {sturdis()} drill list    names them",
+            "cannot combine --all with drill names" if every else "no drill specified",
+            why="this command needs either drill names or --all",
+            do=f"run a drill by name:\n  {sturdis()} drill run kill-9\n"
+            f"To list the available drills:\n  {sturdis()} drill list",
         )
     choices = structs.replace(
         choices, guarded=not no_guard, configuration=configuration, modules=modules
     )
     runs = drill_run.run_drills(
         drills, choices, seed=seed, rounds=rounds, keep=keep, notify=_progress(output),
-        announce=lambda server: output.aside(f"server   {server}"),
+        announce=lambda server: output.aside(f"Server: {server}"),
     )  # fmt: skip
     if output.json:
         output.value({"runs": [run_values(run) for run in runs]})
@@ -247,7 +273,7 @@ def _progress(output: Output) -> "Callable[[Notice], None]":
     """Return a function that shows progress on a terminal, and each result as it comes."""
     from sturdis.drill.run import Begun, Ended, PhaseBegun
 
-    line = LiveLine() if is_terminal(sys.stderr) else None
+    is_live = is_terminal(sys.stderr)
     begun = Begun("", 0, 0)
 
     def show(notice: "Notice") -> None:
@@ -255,47 +281,45 @@ def _progress(output: Output) -> "Callable[[Notice], None]":
         match notice:
             case Begun():
                 begun = notice
-                if line is None:
-                    output.aside(
-                        f"sturdis: {begun.drill}, seed {begun.seed}, {_rounds(begun.rounds)}"
-                    )
-            case PhaseBegun(phase=phase, round=number) if line:
-                where = f"round {number} of {begun.rounds}: " if number else ""
-                line.show(f"{begun.drill}  {where}{phase.value}")
+                if not is_live:
+                    rounds = counted(begun.rounds, "round")
+                    output.aside(f"Running {begun.drill} (seed {begun.seed}, {rounds})")
+            case PhaseBegun(phase=phase, round=number):
+                where = f", round {number} of {begun.rounds}" if number else ""
+                progress.show(f"Running {begun.drill}{where}: {phase.value}")
             case Ended(run=ended, folder=folder):
-                if line:
-                    line.end()
+                progress.clear()
                 output.text(run_text(ended))
                 if ended.verdict is not Verdict.PASS:
-                    output.aside(f"sturdis: kept in {folder}; {sturdis()} drill report shows it")
+                    kept = f"The run's files are in {folder}. To see its report:"
+                    output.aside(screen.suggestion(kept, f"{sturdis()} drill report"))
 
     return (lambda _notice: None) if output.json else show
-
-
-def _rounds(rounds: int) -> str:
-    return "1 round" if rounds == 1 else f"{rounds} rounds"
 
 
 def run_text(run: "StoredRun") -> str:
     """Return the result of a run as text: its verdict, and the first reasons."""
     from sturdis.drill.scenario import AS_EXPECTED
 
-    verdict = paint(f"{run.verdict.value:<8}", COLOURS[run.verdict])
+    verdict = paint(run.verdict.value, COLOURS[run.verdict])
     seconds = (run.ended - run.began) / 1000
-    facts = (*run.parts, f"seed {run.seed}", _rounds(run.rounds), f"{seconds:.1f}s")
-    head = f"{verdict}{run.drill:<17} {', '.join(facts)}"
+    facts = (*run.parts, f"seed {run.seed}", counted(run.rounds, "round"), f"{seconds:.1f}s")
     reasons = [
         reason.what if reason.verdict is run.verdict else f"{reason.verdict.value}: {reason.what}"
         for reason in run.reasons
         if AS_EXPECTED not in reason.what  # `drill report` lists those
     ] or [reason.what for reason in run.reasons]
+    summary = ""
     if run.verdict is Verdict.PASS and (lost := run.figures.get("lost")):
-        total = run.figures.get("acknowledged") or lost
-        summary = f"{lost:,.0f} of {total:,.0f} jobs lost, all within what this drill expects:"
-        reasons = [summary, *(reason.replace(" LOST ", " lost ") for reason in reasons)]
+        total = counted(int(run.figures.get("acknowledged") or lost), "job")
+        summary = f"Lost {lost:,.0f} of {total}, which is within what this drill allows:"
     hidden = len(reasons) - SHOWN
-    shown = reasons[:SHOWN] + ([f"and {hidden} more reasons"] if hidden > 0 else [])
-    return "\n".join([head, *(labelled("", reason, indent=" " * 3) for reason in shown)])
+    shown = reasons[:SHOWN] + ([f"and {hidden} more"] if hidden > 0 else [])
+    return screen.lines(
+        f"{verdict}: {run.drill} ({', '.join(facts)})",
+        screen.paragraph(summary, screen.INDENT),
+        screen.bullets(shown),
+    )
 
 
 def run_values(run: "StoredRun") -> Mapping[str, object]:
@@ -320,18 +344,10 @@ def run_values(run: "StoredRun") -> Mapping[str, object]:
 
 def table(runs: "Sequence[StoredRun]") -> str:
     """Return a table of the runs, followed by the count of each verdict."""
-    head = ("verdict", "drill", "acknowledged", "LOST", "again", "downtime")
-    rows: list[tuple[str, ...]] = [head, *map(_row, runs)]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = [
-        "  ".join(
-            cell.rjust(width) if index > 1 else cell.ljust(width)
-            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ).rstrip()
-        for row in rows
-    ]
-    counts = f"{len(runs)} drills: {tally(run.verdict for run in runs)}"
-    return "\n" + "\n".join([*lines, "", counts])
+    headers = ("result", "drill", "acknowledged", "lost", "duplicates", "downtime")
+    counts = f"Ran {counted(len(runs), 'drill')}: {tally(run.verdict for run in runs)}"
+    rows = screen.table(headers, map(_row, runs), right=headers[2:])
+    return "\n" + screen.sections(rows, screen.headline(counts))
 
 
 def _row(run: "StoredRun") -> tuple[str, ...]:
@@ -341,7 +357,7 @@ def _row(run: "StoredRun") -> tuple[str, ...]:
 
     downtime = run.figures.get("downtime")
     return (
-        run.verdict.value,
+        paint(run.verdict.value, COLOURS[run.verdict]),
         run.drill,
         total("acknowledged"),
         total("lost"),
@@ -351,16 +367,20 @@ def _row(run: "StoredRun") -> tuple[str, ...]:
 
 
 @command.command
-@click.option("--html", metavar="FILE", help="Write a self-contained HTML report.")
+@click.option(
+    "--html", metavar="FILE", help="Write the report to this file as a self-contained HTML page."
+)
 @json_option
 @click.argument("run", required=False)
 @click.pass_obj
 def report(output: Output, html: str | None, run: str | None) -> None:
-    """Show a run's timeline, and its lost and duplicated jobs.
+    """Show the report of a drill run.
 
-    RUN is a run's name, a prefix of it, or its folder (default: the latest).
+    The report includes the result, a timeline, and every lost or duplicated job. RUN is the name of
+    a run, a prefix of its name, or its directory (default: the latest run).
     """
     from sturdis.access.local import files
+    from sturdis.cli import drill_report
     from sturdis.drill import report as reports
     from sturdis.drill import report_html
     from sturdis.drill.run import report_drill
@@ -371,29 +391,41 @@ def report(output: Output, html: str | None, run: str | None) -> None:
     if output.json:
         output.value({**run_values(result.run), **reports.values(result)})
     elif html is None:
-        output.text("\n".join(reports.lines(result)))
+        output.text("\n".join(drill_report.lines(result)))
     else:
-        output.text(f"wrote {html}")
+        output.text(f"Wrote the report to {html}.")
 
 
 @command.command
 @json_option
 @click.pass_obj
 def undo(output: Output) -> None:
-    """Undo the faults that killed drills left in place."""
+    """Clean up after a drill that was killed.
+
+    A drill normally undoes its faults when it exits. If its process was killed, this command undoes
+    what it left behind, such as server processes, mounts and firewall rules.
+    """
     from sturdis.drill.run import undo_drills
 
     steps: list[Step] = []
     try:
         undo_drills(steps.append)
     except SturdisError:
-        for step in steps:
-            output.text(f"undone   {step}", err=output.json)
+        if steps:
+            output.text(_undone_text(steps), err=output.json)
         raise
-    text = "\n".join(f"undone   {step}" for step in steps) or "nothing to undo"
+    text = _undone_text(steps) if steps else "Nothing to undo."
     output.answer({"undone": [step_values(step) for step in steps]}, text)
+
+
+def _undone_text(steps: "Sequence[Step]") -> str:
+    head = screen.headline(f"Completed {counted(len(steps), 'cleanup step')}:")
+    return screen.lines(head, screen.bullets(map(str, steps)))
 
 
 def step_values(step: "Step") -> Mapping[str, object]:
     """Return a step of the undo journal for JSON."""
     return {"step": step.__struct_config__.tag, **structs.asdict(step)}
+
+
+former.forward(__name__)

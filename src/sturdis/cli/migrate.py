@@ -1,5 +1,6 @@
 """`sturdis migrate`: move all jobs to another server, without losing one."""
 
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
@@ -8,6 +9,7 @@ import click
 
 from sturdis.cli.queues.options import Place, place_options
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
@@ -21,7 +23,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import StageLine
 from sturdis.errors import TargetError
 from sturdis.model.address import NO_FILES
-from sturdis.text.units import counted, human_bytes, listed
+from sturdis.text.units import capitalized, counted, human_bytes, listed
 
 if TYPE_CHECKING:
     from sturdis.data.migrate.plan import Goal
@@ -30,27 +32,42 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=FoldingCommand)
-@click.option("--from", "source", required=True, metavar="ADDRESS", help="The old server.")
+@click.option(
+    "--from",
+    "source",
+    required=True,
+    metavar="ADDRESS",
+    help="URL of the old server to migrate from.",
+)
 @click.option(
     "--to",
     "target",
     metavar="ADDRESS",
-    help="The new, empty server; or use --context.",
+    help="URL of the new server, which must be empty. On Kubernetes, use --context instead.",
 )
-@click.option("--confirm", is_flag=True, help="Finish the migration; --abort is then impossible.")
-@click.option("--abort", is_flag=True, help="Roll back, keeping the writes made since the switch.")
+@click.option(
+    "--confirm",
+    is_flag=True,
+    help="Make the migration final. After this, you can no longer roll back.",
+)
+@click.option(
+    "--abort",
+    is_flag=True,
+    help="Roll back to the old server, keeping all writes made since the switch.",
+)
 @click.option(
     "--forward",
     is_flag=True,
-    help="Keep the old address working: repoint its Service, or on the old server's machine "
-    "proxy until Ctrl-C.",
+    help="Keep the old address working. On Kubernetes, this points the old Service to the new "
+    "server. Otherwise, run it on the old server's machine, where it proxies connections until "
+    "you press Ctrl-C.",
 )
 @click.option(
     "--copy",
     "copies",
     is_flag=True,
-    help="Copy keys, for servers that refuse REPLICAOF. With --abort, replace the old "
-    "server's stale data.",
+    help="Copy the keys instead of replicating, for servers that do not allow REPLICAOF. With "
+    "--abort, this replaces the old server's outdated data.",
 )
 @dry_run_option
 @yes_option
@@ -60,17 +77,20 @@ if TYPE_CHECKING:
     type=Seconds(min=0),
     default=600,
     metavar="SECONDS",
-    help="Timeout for clients to disconnect (default: 600s).",
+    help="How long to wait for clients to disconnect (default: 600s).",
 )
 @click.option(
     "--grace",
     type=Seconds(min=0, max=4),
     default=0.5,
     metavar="SECONDS",
-    help="Time for clients to read their last replies (default: 0.5s).",
+    help="How long clients get to read pending replies before they are disconnected "
+    "(default: 0.5s).",
 )
 @click.option(
-    "--to-password-file", metavar="FILE", help="The new server's password, if it differs."
+    "--to-password-file",
+    metavar="FILE",
+    help="Read the new server's password from this file, if it differs from the old one.",
 )
 @place_options
 @json_option
@@ -90,14 +110,17 @@ def command(
     to_password_file: str | None,
     place: Place,
 ) -> int:
-    """Move all data to another server, losing no job.
+    """Move all data to another server without losing jobs.
 
-    The new server replicates the old one while jobs run. Once the clients have disconnected, the
-    two are compared and the new one takes over; the old one keeps its data, read-only. Users,
-    passwords and settings are not moved. Run it again after an interruption. With --context, --from
-    is the address that clients in the cluster use: redis://SERVICE.NAMESPACE.
+    The new server replicates from the old one while jobs keep running. Once your clients have
+    disconnected, Sturdis checks that both servers have the same jobs and switches to the new one.
+    The old server keeps its data and becomes read-only. ACL users, passwords and settings are not
+    migrated. If the migration is interrupted, run the same command again to resume it.
 
-    Exit status: 1 if the old server accepted jobs after the switch, or is still in use.
+    With --context, pass the address that clients in the cluster use to --from, such as
+    redis://SERVICE.NAMESPACE.
+
+    Exit code: 1 if the old server accepted jobs after the switch or still has clients.
     """
     from sturdis.data.migrate import run
     from sturdis.model.target import TargetRequest
@@ -136,7 +159,7 @@ def _new_server(
         typed = typed_spec(place.spec_file, place.environment)
         return ReachOptions(password_file, NO_FILES).deployment(output, where, typed=typed)
     if target is None:
-        raise click.UsageError("name the new server: --to ADDRESS, or --context CONTEXT")
+        raise click.UsageError("specify the new server with --to ADDRESS or --context CONTEXT")
     target_options = replace(reach, password_file=password_file or reach.password_file)
     return target_options.server(output, target, *verb)
 
@@ -146,7 +169,8 @@ def _goal(*, confirm: bool, abort: bool, forward: bool, copies: bool) -> "Goal":
 
     if confirm + abort + forward > 1 or (forward and copies):
         raise click.UsageError(
-            "--confirm, --abort and --forward exclude each other, and so do --forward and --copy"
+            "pass only one of --confirm, --abort and --forward, and do not combine --forward "
+            "with --copy"
         )
     return Goal.CONFIRM if confirm else Goal.ABORT if abort else Goal.MOVE
 
@@ -171,10 +195,13 @@ class _Progress(AbstractContextManager["_Progress"]):
         for warning in planned.warnings:
             self.output.warning(warning)
         if not (self.dry_run and self.output.json):
-            self.output.text(_plan_text(planned, forward=self.forward), err=not self.dry_run)
+            text = _plan_text(planned, forward=self.forward)
+            note = "Dry run: nothing was changed." if self.dry_run else ""
+            self.output.text(screen.sections(text, note), err=not self.dry_run)
         if self.dry_run:
             return False
-        do = _rerun_command(planned, *self._options(planned), "--yes")
+        again = _rerun_command(planned, *self._options(planned), "--yes")
+        do = f"to continue without a prompt, add --yes:\n  {again}"
         question = _QUESTIONS[planned.goal.value]
         cli_output.ask(question, yes=self.yes, refused="nothing was changed", do=do)
         self.agreed = planned
@@ -186,16 +213,23 @@ class _Progress(AbstractContextManager["_Progress"]):
         is_interrupted = kind is not None and issubclass(kind, KeyboardInterrupt | TargetError)
         if not is_interrupted or self.agreed is None:
             return
-        lines = [f"  {_rerun_command(self.agreed, *self._options(self.agreed))}\n    continues"]
-        if self.agreed.goal.value == "move":
-            if self.agreed.survey.copies:
-                lines[0] += f"; if keys were copied already, empty {self.agreed.target} before"
-            lines.append(f"  {_rerun_command(self.agreed, '--abort')}\n    takes it back")
-            if self.agreed.master_name and not self.agreed.survey.copies:
-                lines.append("  until then the new server's sentinels may not fail over")
+        planned = self.agreed
+        is_move = planned.goal.value == "move"
+        parts = []
         if kind is not KeyboardInterrupt:
-            lines.append("  until then the server that clients use may refuse writes")
-        self.output.aside("\n".join(lines))
+            parts.append("Until you run it again, the server that clients use may reject writes.")
+        if is_move and planned.master_name and not planned.survey.copies:
+            parts.append("Until you resume or roll back, the new server may not fail over.")
+        resume = "To resume:"
+        if is_move and planned.survey.copies:
+            resume = f"If keys were already copied, empty {planned.target} first. To resume:"
+        self.output.aside(
+            screen.lines(
+                screen.paragraph(" ".join(("The command did not finish.", *parts))),
+                screen.suggestion(resume, _rerun_command(planned, *self._options(planned))),
+                _rollback_suggestion(planned) if is_move else "",
+            )
+        )
 
     def _options(self, planned: "MovePlan") -> tuple[str, ...]:
         typed = {"--forward": self.forward, "--copy": planned.survey.asked_to_copy}
@@ -211,9 +245,9 @@ class _Progress(AbstractContextManager["_Progress"]):
 
 
 _QUESTIONS = {
-    "move": "Migrate?",
+    "move": "Start the migration?",
     "abort": "Roll back?",
-    "confirm": "Finish the migration?",
+    "confirm": "Make the migration final?",
 }
 
 
@@ -223,21 +257,31 @@ def _rerun_command(planned: "MovePlan", *options: str) -> str:
     return planned.commands.sturdis("migrate", "--from", planned.source, *to, *goal, *options)
 
 
-TRYING = ("try", "a BullMQ job on the new server; if it fails, nothing is changed")
+def _rollback_suggestion(planned: "MovePlan") -> str:
+    return screen.suggestion("To roll back:", _rerun_command(planned, "--abort"))
+
+
+TRYING = ("Run a BullMQ test job on the new server. If it fails, nothing is changed.",)
 WAITING = (
-    ("wait", "until you have stopped the clients of the old one, workers first;"),
-    ("", "no job is processed until you start them with the new address"),
+    (
+        "Wait for you to stop the old server's clients, workers first. No jobs are processed until "
+        "you restart them with the new address."
+    ),
 )
 FORWARDING = (
-    ("forward", "clients connect again at the old address, where this program listens;"),
-    ("", "they wait for about a second, and are refused when it ends"),
+    (
+        "Proxy the old address to the new server. Clients reconnect after about a second. When "
+        "this command exits, the old address stops working."
+    ),
 )
-LEADING = (("wait", "clients connect again at the old address, and wait for about a second"),)
-LEADING_BY_PROXY = (("wait", "clients connect again at the old address, and wait for about 5s"),)
+LEADING = ("Disconnect clients. They reconnect to the same address after about a second.",)
+LEADING_BY_PROXY = ("Disconnect clients. They reconnect to the same address after about 5s.",)
+
+_TITLES = {"move": "Migration plan", "abort": "Rollback plan", "confirm": "Confirmation plan"}
 
 
 def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
-    survey = planned.survey
+    survey, goal = planned.survey, planned.goal.value
     old, new = planned.source, planned.target
     if planned.master_name:
         new += f", the master of {planned.master_name}"
@@ -245,110 +289,141 @@ def _plan_text(planned: "MovePlan", *, forward: bool) -> str:
         f"{name} (from {origin})" if origin else name
         for name, origin in zip((old, new), planned.origins, strict=True)
     )
-    size = (
-        f"{human_bytes(survey.used)} with {counted(survey.jobs, 'job')}"
-        f" in {counted(len(survey.queues), 'queue')}, {counted(len(survey.clients), 'client')}"
+    jobs = f"{counted(survey.jobs, 'job')} in {counted(len(survey.queues), 'queue')}"
+    facts = (
+        ("Old server", f"{old}, {survey.source.product}"),
+        ("New server", f"{new}, {survey.target.product}"),
+        ("Data", f"{jobs} ({human_bytes(survey.used)})"),
+        ("Clients", f"{len(survey.clients):,} connected"),
     )
-    steps = {
-        "move": _move_steps(planned, forward=forward),
-        "abort": _abort_steps(planned),
-        "confirm": (
-            ("forget", "the new server drops its rollback state; --abort is then impossible"),
-        ),
-    }[planned.goal.value]
-    return _lines(
-        ("from", f"{old}: {survey.source.product}, {size}"),
-        ("to", f"{new}: {survey.target.product}"),
-        *([TRYING] if planned.begins else []),
-        *planned.changes,
-        *steps,
+    steps = (
+        *(TRYING if planned.begins else ()),
+        *(f"{capitalized(action)} {what}." for action, what in planned.changes),
+        *{
+            "move": _move_steps(planned, forward=forward),
+            "abort": _abort_steps(planned),
+            "confirm": (
+                (
+                    "Delete the rollback state from the new server. After this, you can no longer "
+                    "roll back with --abort."
+                ),
+            ),
+        }[goal],
+    )
+    numbered = ((f"{number}.", step) for number, step in enumerate(steps, start=1))
+    not_moved = "ACL users, passwords and settings are not migrated. The new server keeps its own."
+    return screen.sections(
+        screen.headline(_TITLES[goal]),
+        screen.fields(facts),
+        screen.fields(numbered, screen.INDENT),
+        screen.paragraph(not_moved) if goal == "move" else "",
     )
 
 
-def _move_steps(planned: "MovePlan", *, forward: bool) -> tuple[tuple[str, str], ...]:
+def _move_steps(planned: "MovePlan", *, forward: bool) -> list[str]:
     from sturdis.data.migrate.compatibility import why_copied
 
     survey = planned.survey
     client_steps = LEADING if planned.forwards else FORWARDING if forward else WAITING
     if planned.forwards and planned.master_name:
         client_steps = LEADING_BY_PROXY
-    steps: list[tuple[str, str]] = []
+    steps: list[str] = []
     if survey.copies:
-        way = ", by way of this machine" if planned.commands.context else ""
+        way = " through this machine" if planned.commands.context else ""
         why = why_copied(survey.source, survey.target)
-        steps += [*client_steps, ("copy", f"all keys and functions{way}{why and f': {why}'}")]
+        steps += [*client_steps, f"Copy all keys and functions{way}{why and f', because {why}'}."]
     else:
         if planned.master_name:
-            steps.append(("suspend", "failovers of the new server, until it accepts writes"))
-        steps += [
-            ("replicate", "the new server receives all data, while jobs go on"),
-            *client_steps,
-        ]
-    steps += [
-        ("hand over", "if both have the same jobs, the new server accepts writes; the old"),
-        ("", "one keeps its data, and refuses them"),
-    ]
-    if replicas := survey.replicas[0]:
-        steps.append(("wait", f"for {counted(replicas, 'replica')} of the new server"))
-    return (*steps, ("not moved", "users, passwords and settings: the new server keeps its own"))
-
-
-def _abort_steps(planned: "MovePlan") -> tuple[tuple[str, str], ...]:
-    old = planned.seen.source
-    steps = [("receive", "the old server gets what it lacks")]
-    if planned.seen.writer.value == "target" and not (old.can_load or old.can_resume):
-        deletes = [] if old.is_empty else [("delete", "the old server's copy from before the move")]
-        steps = [
-            *deletes,
-            ("wait", "until you have stopped the clients of the new server, workers first"),
-            ("copy", "all keys and functions"),
-        ]
-    return (
-        *steps,
-        ("hand over", "the old server accepts writes again; the new one keeps its data"),
+            steps.append("Suspend failovers of the new server until it accepts writes.")
+        steps += ["Replicate all data to the new server while jobs keep running.", *client_steps]
+    steps.append(
+        "Check that both servers have the same jobs, then switch writes to the new server. The "
+        "old server keeps its data and becomes read-only."
     )
+    if replicas := survey.replicas[0]:
+        steps.append(f"Wait for {counted(replicas, 'replica')} of the new server to sync.")
+    return steps
 
 
-def _lines(*lines: tuple[str, str]) -> str:
-    return "\n".join(f"{what:<11}{text}" for what, text in lines)
+def _abort_steps(planned: "MovePlan") -> list[str]:
+    old = planned.seen.source
+    steps = ["Replicate any missing writes back to the old server."]
+    if planned.seen.writer.value == "target" and not (old.can_load or old.can_resume):
+        steps = [
+            *([] if old.is_empty else ["Delete the old server's data from before the migration."]),
+            "Wait for you to stop the new server's clients, workers first.",
+            "Copy all keys and functions back to the old server.",
+        ]
+    return [*steps, "Switch writes back to the old server. The new server keeps its data."]
+
+
+_RESULTS = {"move": "Migrated", "abort": "Rolled back", "confirm": "Migration confirmed"}
 
 
 def _text(moved: "Moved") -> str:
-    planned = moved.plan
+    planned, goal = moved.plan, moved.plan.goal.value
     current, previous = planned.target, planned.source
-    if planned.goal.value == "abort":
+    if goal == "abort":
         current, previous = previous, current
-    previous_name = planned.pod if planned.pod and previous == planned.source else previous
+    name = planned.pod if planned.pod and previous == planned.source else previous
     if not moved.done:
-        return f"nothing to do: {current} accepts writes"
-    kept = f"the old server, now at port {moved.spare_port}," if moved.spare_port else previous_name
-    state = "kept" if moved.still_open else "closed"
-    lines = [("moved", f"{current} accepts writes"), (state, f"{kept} keeps its data")]
-    if moved.paused:
-        lines.append(("paused", f"writes waited for {moved.paused:.2f}s"))
+        return screen.headline(f"Nothing to do: {current} already accepts writes.")
+    kept = f"The old server, now on port {moved.spare_port}," if moved.spare_port else name
+    details = screen.lines(
+        screen.paragraph(
+            f"{kept} keeps its data{'' if moved.still_open else ' and is read-only'}."
+        ),
+        f"Writes were paused for {moved.paused:.2f}s." if moved.paused else "",
+    )
+    color = "yellow" if moved.strays or moved.astray else "green"
+    return screen.sections(
+        screen.lines(
+            screen.headline(f"{_RESULTS[goal]}: {current} accepts writes.", color), details
+        ),
+        screen.lines(*_warnings(moved, name, is_forgetful=previous in moved.forgetful)),
+        _next_steps(moved) if goal == "move" else "",
+    )
+
+
+def _warnings(moved: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]:
+    """Yield the risks that remain on the server that clients have left, which is called `name`."""
     if moved.strays:
-        jobs = counted(moved.strays, "job")
-        lines.append(("left", f"{jobs} that {previous_name} accepted after clients had left it"))
+        yield screen.problem(
+            "warning",
+            "",
+            f"{counted(moved.strays, 'job was', 'jobs were')} added to {name} after the switch "
+            "and not migrated",
+        )
     if moved.still_open:
-        lines.append(("caution", f"{previous_name} cannot refuse writes: let no client use it"))
+        yield screen.problem(
+            "warning", "", f"cannot make {name} read-only", fix="make sure that no client uses it"
+        )
     if moved.astray:
-        clients = listed(moved.astray, 5)
-        lines.append(
-            ("caution", f"clients still use {previous_name}, by another address: {clients}")
+        yield screen.problem(
+            "warning",
+            "",
+            f"clients are still connected to {name} through another address: "
+            + listed(moved.astray, 5),
         )
-    if previous in moved.forgetful:
-        lines.append(
-            ("caution", f"if {previous_name} is started again, it accepts writes, and hands out")
+    if is_forgetful:
+        yield screen.problem(
+            "warning",
+            "",
+            f"if {name} restarts, it will accept writes, and its old jobs could run again",
+            fix="make sure that no worker can connect to it",
         )
-        lines.append(("", "the jobs that it still has once more: let no worker find it"))
-    if planned.goal.value == "move":
-        lines += [
-            ("next", _connect(planned)),
-            ("then", _rerun_command(planned, "--confirm")),
-        ]
-        if not moved.still_open:  # no rollback to an old server that may have taken writes
-            lines.append(("or back", _rerun_command(planned, "--abort")))
-    return _lines(*lines)
+
+
+def _next_steps(moved: "Moved") -> str:
+    planned = moved.plan
+    return screen.lines(
+        screen.suggestion("Get the new connection settings for your clients:", _connect(planned)),
+        screen.suggestion(
+            "When everything works, make the migration final:", _rerun_command(planned, "--confirm")
+        ),
+        # There is no rollback to an old server that may have taken writes.
+        "" if moved.still_open else _rollback_suggestion(planned),
+    )
 
 
 def _connect(planned: "MovePlan") -> str:

@@ -2,7 +2,7 @@
 
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
-from sturdis.cli.shared.terminal import paint
 from sturdis.errors import UsageError
 from sturdis.model.commands import PLAIN, option_words
-from sturdis.text import units
+from sturdis.text.units import counted, human_bytes, listed
 
 if TYPE_CHECKING:
     from sturdis.data.repair.plan import FilePlan, Plan, Repaired
@@ -29,28 +29,46 @@ SHOWN = 3
 """Maximum number of items per section, so that the plan fits a screen; JSON has all."""
 
 
+_DRY_RUN = "Dry run: nothing was changed."
+
+
 def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
     """Return the result as text, or the plan of a dry run; `server` is the value of --server."""
     plan = repaired.plan
     if not plan.is_needed:
-        done = "finished an earlier repair that was interrupted after its last change"
-        head = done if repaired.finished else f"nothing to repair in {plan.folder}"
-        return "\n".join((f"{head}: {plan.server} loads it, {_jobs_in_all(plan)}", *_notes(plan)))
-    if dry_run or not repaired.done:
-        return plan_text(plan)
-    left_out = []
-    if keys := plan.losses.unplaced_keys:
-        left_out.append(
-            f"left out {units.counted(keys, 'readable key')}; to keep them, undo the repair, "
-            "and repeat it with --assume-database"
+        head = f"Nothing to repair in {plan.folder}."
+        if repaired.finished:
+            head = f"Finished an interrupted repair of {plan.folder}."
+        return screen.lines(
+            screen.headline(head, "green"),
+            screen.paragraph(f"{plan.server} loads {_jobs_in_all(plan)} from it."),
+            *map(screen.paragraph, _notes(plan)),
         )
-    return "\n".join((
-        f"repaired {plan.folder}",
-        *left_out,
-        f"copy     {plan.keep}    (the backup; delete it when all is well)",
-        f"next     {_next(plan, server)}",
-        f"undo     {PLAIN.sturdis('repair', '--undo', plan.folder)}",
-    ))  # fmt: skip
+    if dry_run or not repaired.done:
+        return screen.sections(plan_text(plan), _DRY_RUN if dry_run else "")
+    skipped = ""
+    if keys := plan.losses.unplaced_keys:
+        skipped = screen.problem(
+            "warning",
+            "",
+            f"skipped {counted(keys, 'readable key')} whose database is unknown",
+            fix="to keep these keys, undo the repair and run it again with --assume-database",
+        )
+    return screen.sections(
+        screen.lines(
+            screen.headline(f"Repaired {plan.folder}.", "green"),
+            screen.paragraph(
+                f"The original files are in {plan.keep}. Delete this backup once everything works."
+            ),
+        ),
+        skipped,
+        screen.lines(
+            _next(plan, server),
+            screen.suggestion(
+                "To undo the repair:", PLAIN.sturdis("repair", "--undo", plan.folder)
+            ),
+        ),
+    )
 
 
 def _next(plan: "Plan", server: str | None) -> str:
@@ -59,108 +77,124 @@ def _next(plan: "Plan", server: str | None) -> str:
 
     folder = Path(plan.folder)
     if plan.repairs_original:
-        return f"start its server again, as before: {plan.original} is repaired too"
+        return screen.paragraph(f"Start your server as usual. {plan.original} was also repaired.")
     if plan.original:
-        return (
-            f"start its server with --appendonly yes, as Redis 7 or newer: {plan.original} is "
-            "still damaged"
+        return screen.paragraph(
+            "Start your server on Redis 7 or later with --appendonly yes, because "
+            f"{plan.original} is still damaged."
         )
     if folder.stat().st_uid != os.geteuid():
-        return "start its server again, as before"
+        return "Start your server as usual."
     group = data_folder.group_of(folder)
     if group is None:
-        return PLAIN.sturdis("up", "--data", plan.folder, *option_words({"--server": server}))
-    why = "a server with intact data becomes master instead; these files are then kept"
-    return f"{data_folder.group_start(group)}\n         ({why})"
+        start = PLAIN.sturdis("up", "--data", plan.folder, *option_words({"--server": server}))
+        return screen.suggestion("Start the server:", start)
+    return screen.suggestion(
+        "If another server has intact data, it becomes master and these files are set aside. "
+        "Start the deployment, where FILE sets topology: sentinel:",
+        data_folder.group_command(group),
+    )
 
 
 def undone_text(undone: "Undone") -> str:
     """Return the plan or result of an undo as text."""
     if not undone.source:
-        return f"nothing to undo in {undone.folder}: there was no repair, or it was undone"
-    if not undone.done:
-        return (
-            f"{undone.folder} would get back the files of {undone.source}, which are damaged;\n"
-            f"writes since the repair would remain only in {undone.keep}"
+        return screen.headline(
+            f"Nothing to undo: {undone.folder} was never repaired, or the repair was already "
+            f"undone."
         )
-    return "\n".join((
-        f"undone   {undone.folder} is as it was before its repair",
-        f"copy     {undone.keep}    (backup, with all writes since the repair)",
-    ))  # fmt: skip
+    if not undone.done:
+        return screen.lines(
+            screen.headline(f"This restores the damaged files from {undone.source}."),
+            screen.paragraph(
+                f"Writes made since the repair will be removed from {undone.folder}, and kept only "
+                f"in {undone.keep}."
+            ),
+        )
+    return screen.lines(
+        screen.headline(f"Restored {undone.folder} to its state before the repair.", "green"),
+        screen.paragraph(f"All writes made since the repair are backed up in {undone.keep}."),
+    )
 
 
 def _jobs_in_all(plan: "Plan") -> str:
     jobs = sum(sum(states.values()) for states in plan.after.values())
-    return f"{sum(plan.keys_after.values())} keys and {jobs} jobs"
+    return f"{counted(sum(plan.keys_after.values()), 'key')} and {counted(jobs, 'job')}"
 
 
 def plan_text(plan: "Plan") -> str:
     """Return the plan as text."""
-    return "\n".join(_lines(plan))
+    also = f"{plan.original} will get the same data in its own format."
+    return screen.sections(
+        screen.lines(
+            screen.headline(f"Repair plan for {plan.folder}"),
+            screen.paragraph(
+                f"In a test, {plan.server} loaded {_jobs_in_all(plan)} from the repaired files."
+            ),
+        ),
+        _section("Lost or skipped", _losses(plan)),
+        _section("Damage", _damage(plan)),
+        _section("Changes", _changes(plan)),
+        _section("Check after the repair", _summarized(plan.undecided)),
+        _comparison(plan),
+        screen.paragraph(
+            screen.lines(
+                "Incremental files have no checksum, so bit flips inside values cannot be "
+                "detected.",
+                also if plan.repairs_original else "",
+                f"Before anything is changed, the whole directory is backed up to {plan.keep}.",
+            )
+        ),
+    )
 
 
-def _lines(plan: "Plan") -> Iterator[str]:
-    yield f"sturdis repair of {plan.folder}, tested with {plan.server}:"
-    if plan.manifest:
-        yield _line("manifest", f"{plan.manifest}; it is rebuilt from the files")
-    if not plan.base.is_whole:
-        yield _line("base", plan.base.value)
-    yield from _notes(plan)
-    yield from _loss_lines(plan)
-    changed = [file for file in plan.files if file.gaps or file.units or file.corrected]
-    for file in changed[:SHOWN]:
-        yield from _file_lines(file)
-    if hidden := changed[SHOWN:]:
-        yield _line("file", f"and {len(hidden)} more")
-    yield from _meaning_lines(plan)
-    yield from _job_lines(plan)
-    if plan.repairs_original:
-        yield _line("also", f"{plan.original} gets the same data, in its own format")
-    yield _line("copy", f"all of {plan.folder} to {plan.keep}, before anything is changed")
+def _section(title: str, items: Iterable[str]) -> str:
+    # Newlines are escaped, so that a key name cannot fake a line of output.
+    body = screen.bullets(item.replace("\n", r"\n") for item in items)
+    return body and screen.lines(screen.headline(title), body)
 
 
 def _notes(plan: "Plan") -> Iterator[str]:
     if plan.unread:
-        yield _line("base", f"written by a newer server, and left as it is: {plan.unread}")
+        yield f"The base file was written by a newer server and is left unchanged: {plan.unread}."
     if plan.newer:
-        yield _line("beside", plan.newer)
+        yield f"{plan.newer}."
 
 
-def _loss_lines(plan: "Plan") -> Iterator[str]:
+def _losses(plan: "Plan") -> Iterator[str]:
     """Yield what is lost, by queue."""
     from sturdis.data.repair.snapshots import BaseState
 
     losses = plan.losses
     if plan.base in (BaseState.LOST, BaseState.DAMAGED):
-        yield _line("lost", "all data that was only in the base file")
+        yield "All data that was only in the base file is lost."
     by_count = sorted(losses.jobs.items(), key=lambda item: -item[1])
     for queue, count in by_count[:SHOWN]:
-        yield _line("lost", f"{queue}: at least {count} jobs, whose data was in the damaged bytes")
+        yield f"{queue}: at least {counted(count, 'job is', 'jobs are')} lost in the damaged bytes."
     if hidden := by_count[SHOWN:]:
-        jobs = sum(count for _queue, count in hidden)
-        yield _line("lost", f"and at least {jobs} jobs of {len(hidden)} more queues")
+        jobs = counted(sum(count for _queue, count in hidden), "job is", "jobs are")
+        yield f"At least {jobs} lost in {counted(len(hidden), 'more queue')}."
     if keys := sum(losses.keys.values()):
-        names = f", such as {', '.join(losses.names[:SHOWN])}" if losses.names else ""
-        yield _line("lost", f"{keys} of the keys in the base{names}")
+        names = f", including {', '.join(losses.names[:SHOWN])}" if losses.names else ""
+        yield f"{counted(keys, 'key is', 'keys are')} lost from the base file{names}."
     if losses.possible_fields:
-        records = units.counted(losses.possible_fields, "record")
-        yield _line(
-            "left out", f"{records} of the base: possibly fields of a damaged hash, not keys"
-        )
+        records = counted(losses.possible_fields, "record")
+        yield f"Skipping {records} in the base file that may be part of a damaged hash."
     for part in losses.unplaced:
-        readable = units.counted(part.keys, "readable key")
         prefixes = [f"{prefix} ({count:,})" for prefix, count in part.by_prefix.items()]
         highest = "or higher" if part.highest is None else f"to {part.highest}"
-        yield _line("left out", f"{readable} of the base: the damage hides the database number")
-        yield _more(f"Queues and other key prefixes: {units.listed(prefixes, SHOWN)}")
-        yield _more(f"They were in database {part.lowest} {highest}.")
-    if losses.unplaced:
-        yield _more("To keep them, pass the number from that range: --assume-database N")
-        yield _more("Applications use database 0 unless their Redis URL or options select another.")
-    if len(losses.unplaced) > 1:
-        yield _more(
-            "The number applies to the first part that it fits. Check the job counts below."
+        yield (
+            f"Skipping {counted(part.keys, 'readable key')} in the base file, because the database "
+            f"number is damaged. They were in database {part.lowest} {highest}. "
+            f"Queues and other key prefixes: {listed(prefixes, SHOWN)}"
         )
+    if losses.unplaced:
+        yield (
+            "To keep them, pass a number in that range with --assume-database N. Applications use "
+            "database 0 unless their Redis URL or options select another."
+        )
+    if len(losses.unplaced) > 1:
+        yield "The number applies to the first group of keys that it fits. Check the counts below."
 
 
 def _require_database(plan: "Plan", command: Sequence[str]) -> None:
@@ -175,92 +209,101 @@ def _require_database(plan: "Plan", command: Sequence[str]) -> None:
     raise UsageError(
         "usage.not_agreed",
         "nothing was changed",
-        why="most of the readable keys would be left out, because their database is unknown",
-        do=f"if they were in database {lowest}: "
-        f"{PLAIN.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
-        "to leave them out, run the command in a terminal without --yes",
+        why="most of the readable keys would be skipped, because their database is unknown",
+        do=f"if they were in database {lowest}, keep them:\n"
+        f"  {PLAIN.sturdis(*command, '--assume-database', lowest, '--yes')}\n"
+        "To skip them, run the command in a terminal without --yes",
     )
 
 
-def _file_lines(file: "FilePlan") -> Iterator[str]:
-    yield _line("file", f"{file.name} → {file.becomes}: {units.human_bytes(file.kept)} stay")
-    for gap in file.gaps[:SHOWN]:
-        yield _more(f"cut {gap.size} bytes at byte {gap.start}: {gap.kind.value}")
+def _damage(plan: "Plan") -> Iterator[str]:
+    if plan.manifest:
+        yield f"{plan.manifest}. The manifest will be rebuilt from the files."
+    if not plan.base.is_whole:
+        yield f"The base file is {plan.base.value}."
+    yield from _notes(plan)
+    changed = [file for file in plan.files if file.gaps or file.units or file.corrected]
+    yield from map(_file_damage, changed[:SHOWN])
+    if hidden := changed[SHOWN:]:
+        yield f"{counted(len(hidden), 'more file is', 'more files are')} affected."
+    yield from _summarized(plan.signs)
+
+
+def _file_damage(file: "FilePlan") -> str:
+    parts = [f"{file.name}: {human_bytes(file.kept)} will be kept as {file.becomes}."]
+    parts += (
+        f"Removing {counted(gap.size, 'byte')} at offset {gap.start} ({gap.kind.value})."
+        for gap in file.gaps[:SHOWN]
+    )
     if hidden := file.gaps[SHOWN:]:
-        yield _more(f"and {sum(gap.size for gap in hidden)} bytes at {len(hidden)} more places")
+        size = counted(sum(gap.size for gap in hidden), "byte")
+        parts.append(f"Removing {size} in {counted(len(hidden), 'more place')}.")
     if file.corrected:
-        yield _more(f"{file.corrected} wrong bytes corrected in the commands' framing")
+        parts.append(f"Correcting {counted(file.corrected, 'byte')} in the command framing.")
     if file.units:
-        yield _more(f"{file.units} intact commands or transactions after the damage are kept")
+        intact = counted(file.units, "command or transaction", "commands or transactions")
+        parts.append(f"Keeping {intact} found after the damage.")
+    return " ".join(parts)
 
 
-def _meaning_lines(plan: "Plan") -> Iterator[str]:
-    yield from _listed("sign", plan.signs)
+def _changes(plan: "Plan") -> Iterator[str]:
     if plan.duplicates:
-        yield _line("twice", f"{plan.duplicates} duplicated commands or transactions are dropped")
+        duplicates = counted(
+            plan.duplicates,
+            "duplicate command or transaction",
+            "duplicate commands or transactions",
+        )
+        yield f"Drop {duplicates}."
     if plan.explicit:
-        yield _line("written", f"{plan.explicit} commands that popped a job by position")
-        yield _more("are rewritten to name that job")
+        commands = counted(plan.explicit, "command")
+        yield f"Rewrite {commands} that popped a job by position to use the job's ID instead."
     for note in plan.notes[:SHOWN]:
-        yield _line("left out", f"{note.file} byte {note.offset}: {note.command}")
-        yield _more(note.why)
+        yield f"Skip {note.command} at offset {note.offset} of {note.file}: {note.why}."
     if hidden := len(plan.notes[SHOWN:]) + plan.unnoted:
-        yield _line("left out", f"and {hidden} more commands")
-    yield from _listed("undecided", plan.undecided)
-    yield from _append_lines(plan)
+        yield f"Skip {counted(hidden, 'more command')}."
+    yield from _appended(plan)
 
 
-def _append_lines(plan: "Plan") -> Iterator[str]:
+def _appended(plan: "Plan") -> Iterator[str]:
     """Yield the commands that the repair appends: one example of each kind, with a count."""
     kinds: dict[tuple[bytes, bytes], list[Resolution]] = {}
     for resolution in plan.resolutions:
         name, key = resolution.words[0], resolution.words[1]
         kinds.setdefault((name, key.rpartition(b":")[2]), []).append(resolution)
-    for alike in list(kinds.values())[: 2 * SHOWN]:
-        yield _line("append", str(alike[0]))
-        more = f" (and {len(alike) - 1} more such commands)" if alike[1:] else ""
-        yield _more(f"{alike[0].why}{more}")
+    for first, *others in list(kinds.values())[: 2 * SHOWN]:
+        more = f" and {counted(len(others), 'similar command')}" if others else ""
+        yield f"Append {first}{more} ({first.why})."
     if hidden := sum(map(len, list(kinds.values())[2 * SHOWN :])):
-        yield _line("append", f"and {hidden} more commands; --json shows all")
+        yield f"Append {counted(hidden, 'more command')}. Use --json to see them all."
 
 
-def _listed(label: str, messages: Sequence[str]) -> Iterator[str]:
-    counted = Counter(messages)
-    for message, times in islice(counted.items(), SHOWN):
-        yield _line(label, message if times == 1 else f"{message} ({times} times)")
-    if (hidden := len(counted) - SHOWN) > 0:
-        yield _line(label, f"and {hidden} more")
+def _summarized(messages: Sequence[str]) -> Iterator[str]:
+    counts = Counter(messages)
+    for message, times in islice(counts.items(), SHOWN):
+        yield message if times == 1 else f"{message} ({times} times)"
+    if (hidden := len(counts) - SHOWN) > 0:
+        yield f"and {hidden} more"
 
 
-def _job_lines(plan: "Plan") -> Iterator[str]:
-    before, after = sum(plan.keys_before.values()), sum(plan.keys_after.values())
-    yield _line("keys", f"{before} if truncated, {after} repaired")
+def _comparison(plan: "Plan") -> str:
+    """Return the keys and jobs after the repair, next to those that truncating would leave."""
+    rows = [("all keys", sum(plan.keys_before.values()), sum(plan.keys_after.values()))]
     queues = sorted({*plan.before, *plan.after})
     if len(queues) > SHOWN:
         old = sum(sum(counts.values()) for counts in plan.before.values())
         new = sum(sum(counts.values()) for counts in plan.after.values())
-        yield _line("jobs", f"{old} if truncated, {new} repaired, in {len(queues)} queues")
-        return
-    for queue in queues:
-        states, repaired = plan.before.get(queue, {}), plan.after.get(queue, {})
-        yield _line("jobs", f"{queue}: {sum(states.values())} if truncated, "
-                    f"{sum(repaired.values())} repaired")  # fmt: skip
-        for state in sorted({*states, *repaired}):
-            yield _more(f"{state:<18}{states.get(state, 0):>8}{repaired.get(state, 0):>8}")
-    yield _line("unseen", "bit flips inside values: incremental files have no checksum")
-
-
-def _line(label: str, text: str) -> str:
-    return f"  {paint(f'{label:<11}', 'yellow')}{_on_one_line(text)}"
-
-
-def _more(text: str) -> str:
-    return f"{'':13}{_on_one_line(text)}"
-
-
-def _on_one_line(text: str) -> str:
-    """Escape newlines, so that a key name cannot fake a line of output."""
-    return text.replace("\n", r"\n")
+        rows.append((f"jobs in {len(queues)} queues", old, new))
+    else:
+        for queue in queues:
+            before, after = plan.before.get(queue, {}), plan.after.get(queue, {})
+            rows.append((f"jobs in {queue}", sum(before.values()), sum(after.values())))
+            rows += (
+                (screen.INDENT + state, before.get(state, 0), after.get(state, 0))
+                for state in sorted({*before, *after})
+            )
+    headers = ("data", "if truncated", "if repaired")
+    cells = ((name, f"{old:,}", f"{new:,}") for name, old, new in rows)
+    return screen.table(headers, cells, right=headers[1:])
 
 
 def result_values(repaired: "Repaired") -> dict[str, object]:
@@ -332,25 +375,25 @@ def _file_values(file: "FilePlan") -> dict[str, object]:
 @click.command(cls=FoldingCommand)
 @dry_run_option
 @yes_option
-@click.option("--undo", is_flag=True, help="Restore the files from before the last repair.")
+@click.option("--undo", is_flag=True, help="Undo the last repair by restoring the original files.")
 @click.option(
     "--server",
     metavar="PATH",
-    help="Server binary that tests the result (default: the one last used, else one that "
-    "reads the data).",
+    help="Server binary used to test the repaired data (default: the last one used, or any that "
+    "can read the data).",
 )
 @click.option(
     "--keep",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Where to back up the folder first (default: DIR.before-repair-TIME).",
+    help="Where to back up the directory before changing it (default: DIR.before-repair-TIME).",
 )
 @click.option(
     "--assume-database",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Put keys into this database if the damaged files no longer show where they were "
-    "(default: leave them out).",
+    help="Database number to use for recovered keys whose database is unknown because of the "
+    "damage (default: skip these keys).",
 )
 @json_option
 @click.argument("data", type=click.Path(path_type=Path), metavar="DIR")
@@ -368,9 +411,10 @@ def command(
 ) -> None:
     """Repair a damaged append-only file.
 
-    DIR contains appendonlydir/, and no server may be running on it. The plan shows which data and
-    jobs are lost and kept, as loaded by a real server. After you confirm, the folder is backed up
-    and the files are replaced atomically. An intact folder is not changed.
+    DIR is the data directory that contains appendonlydir/. Stop its server first. Sturdis tests the
+    repair on a temporary Redis server and shows which jobs and keys would be kept or lost. After
+    you confirm, it backs up the directory and replaces the files atomically. If the data is intact,
+    nothing is changed.
     """
     if undo:
         _undo(output, data, dry_run=dry_run, yes=yes, keep=keep)
@@ -384,8 +428,8 @@ def command(
         output.text(plan_text(plan), err=True)
         if yes:
             _require_database(plan, typed)
-        do = PLAIN.sturdis(*typed, *assumed, "--yes")
-        cli_output.ask("Repair it?", yes=yes, refused="nothing was changed", do=do)
+        do = _without_prompt(*typed, *assumed)
+        cli_output.ask("Apply this repair?", yes=yes, refused="nothing was changed", do=do)
         return True
 
     repaired = run.repair(
@@ -403,6 +447,10 @@ def command(
         output.text(result_text(repaired, dry_run=dry_run, server=server))
 
 
+def _without_prompt(*words: str) -> str:
+    return f"to continue without a prompt, add --yes:\n  {PLAIN.sturdis(*words, '--yes')}"
+
+
 def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | None) -> None:
     """Restore the backup of the last repair."""
     from sturdis.data.repair import undo
@@ -412,7 +460,7 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
             return False
         output.text(undone_text(plan), err=True)
         typed = option_words({"--keep": str(keep or "")})
-        do = PLAIN.sturdis("repair", "--undo", str(data), *typed, "--yes")
+        do = _without_prompt("repair", "--undo", str(data), *typed)
         cli_output.ask("Undo the repair?", yes=yes, refused="nothing was changed", do=do)
         return True
 
@@ -423,4 +471,5 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
         "from": undone.source,
         "copy": undone.keep,
     }
-    output.answer(values, undone_text(undone))
+    note = _DRY_RUN if dry_run and undone.source else ""
+    output.answer(values, screen.sections(undone_text(undone), note))

@@ -62,7 +62,7 @@ def settings_of(name: str) -> Mapping[str, str]:
         return CONFIGURATIONS[name]
     raise UsageError(
         "usage",
-        f"there is no configuration {name!r}",
+        f"unknown configuration {name!r}",
         why=errors.did_you_mean(name, CONFIGURATIONS),
-        do="name one of them, or leave --configuration out",
+        do="pass a valid name to --configuration, or omit the option",
     )

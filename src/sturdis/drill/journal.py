@@ -145,7 +145,7 @@ def _run(command: Sequence[str]) -> None:
         command, capture_output=True, text=True, check=False, timeout=COMMAND_WITHIN
     )
     if result.returncode:
-        why = result.stderr.strip() or f"exit status {result.returncode}"
+        why = result.stderr.strip() or f"exit code {result.returncode}"
         raise not_undone(command[0], why)
 
 
@@ -153,9 +153,9 @@ def not_undone(step: object, why: str) -> DrillError:
     """Return the error for a change that a drill could not undo."""
     return DrillError(
         "drill.not_undone",
-        f"a drill could not undo a change: {step}",
+        f"cannot undo a change made by a drill: {step}",
         why=why,
-        do=f"remove the cause, then: {sturdis()} drill undo",
+        do=f"fix the cause, then try again:\n  {sturdis()} drill undo",
     )
 
 
@@ -319,10 +319,11 @@ def _require_known(path: Path, content: bytes) -> None:
     try:
         formats.require_known(f"the undo journal {path}", steps.version(content))
     except FormatError as error:
-        error.why += "; whether its drill left something behind is unknown"
+        error.why += ". Its drill may have left changes behind"
         error.do = (
-            f"upgrade Sturdis, then: {sturdis()} drill undo\n"
-            f"to run drills with this release after that, move {path.parent} elsewhere"
+            "upgrade Sturdis, then undo the changes:\n"
+            f"  {sturdis()} drill undo\n"
+            f"To run drills with this version afterward, move {path.parent} elsewhere"
         )
         raise
 
@@ -338,25 +339,25 @@ def refuse_failed(failed: Sequence[SturdisError]) -> None:
     if failed:
         raise type(failed[0])(
             failed[0].code,
-            f"drills could not undo {len(failed)} changes",
+            f"cannot undo {len(failed)} changes made by drills",
             why="\n".join(f"{error.what}: {error.why}" for error in failed),
             do="\n".join(dict.fromkeys(error.do for error in failed)),
         )
 
 
 def advice(error: Exception, place: str) -> str:
-    """Return the advice for a folder that is full or not writable, followed by `place`."""
+    """Return the advice for a folder that is full or not writable, continued by `place`."""
     if isinstance(error, OSError) and error.errno not in FULL:
-        return f"give this user a folder to write to, {place}"
-    return f"make room on the disk, {place}"
+        return f"make sure that this user can write to the directory{place}"
+    return f"free some disk space{place}"
 
 
 def _running(folder: Path) -> DrillError:
     return DrillError(
         "drill.running",
-        f"the drill in {folder} is running",
-        why="its process holds the lock of its undo journal",
-        do="wait until it ends, or press Ctrl-C there: it undoes its changes",
+        f"the drill in {folder} is still running",
+        why="its process has locked the undo journal",
+        do="wait for it to finish, or press Ctrl-C in its terminal to stop it and undo its changes",
     )
 
 
@@ -364,16 +365,16 @@ def _lost(path: Path, error: Exception) -> DrillError:
     why = getattr(error, "strerror", None) or str(error)
     return DrillError(
         "drill.log_lost",
-        f"the undo journal {path} cannot be written or read",
+        f"cannot access the undo journal {path}",
         why=why,
-        do=advice(error, f"and then: {sturdis()} drill undo"),
+        do=advice(error, f", then undo the drill's changes:\n  {sturdis()} drill undo"),
     )
 
 
 def _damaged(path: Path, lines: Sequence[int]) -> DrillError:
     return DrillError(
         "drill.log_damaged",
-        f"line {', '.join(map(str, lines))} of the undo journal {path} cannot be read",
-        why="something else wrote to it; the steps in its other lines were tried",
-        do=f"check what is left (server processes, mounts, nft tables), then remove {path}",
+        f"cannot parse line {', '.join(map(str, lines))} of the undo journal {path}",
+        why="another process wrote to the file. Sturdis tried to undo the steps on the other lines",
+        do=f"check for leftover server processes, mounts and nftables tables, then delete {path}",
     )

@@ -11,14 +11,16 @@ from datetime import UTC, datetime
 
 import msgspec
 
+from sturdis import former
 from sturdis.drill import ledger
 from sturdis.drill import verdict as verdicts
 from sturdis.drill.events import Acknowledged, Done, Event, InDoubt, Phase, Rejected, Survey
-from sturdis.drill.ledger import Account, Fate, LostJob
+from sturdis.drill.ledger import Account, Cause, Fate, LostJob
 from sturdis.drill.verdict import Outcome, Timing
 from sturdis.model import address, formats
 from sturdis.model.commands import PLAIN, option_words
 from sturdis.model.report import Verdict
+from sturdis.text.units import counted
 
 LOCAL, UP = "local", "up"
 """Targets that are not addresses: a server of the drill's own, and the running `up`."""
@@ -179,8 +181,8 @@ def report(run: StoredRun, events: Sequence[Event], survey: Survey | None, folde
     account = ledger.account(happened, survey) if survey else None
     phases = tuple(event for event in happened if isinstance(event, Phase))
     origin = min((phase.at for phase in phases), default=run.began)
-    counted = (event.at for event in happened if type(event) in COUNTED)
-    span = max(0, max([0, *counted, *(phase.until for phase in phases)]) - origin)
+    times = (event.at for event in happened if type(event) in COUNTED)
+    span = max(0, max([0, *times, *(phase.until for phase in phases)]) - origin)
     step = BUCKET
     while span // step >= MOST_BUCKETS:
         step *= 10
@@ -219,7 +221,7 @@ def _buckets(happened: Iterable[Event], origin: int, span: int, step: int) -> tu
 def _lost(account: Account, timing: Timing) -> Iterable[NotedJob]:
     for loss in ledger.losses(account):
         verdict, cause = verdicts.judge_loss(loss, timing)
-        what = f"{verdict.value}: LOST {cause}"
+        what = f"{verdict.value}: lost {cause}"
         yield NotedJob(loss.entry.uuid, loss.entry.acknowledged_at, what)
     for fate in (Fate.ORPHAN, Fate.FAILED, Fate.STALLED, Fate.HELD):
         for entry in account.of(fate):
@@ -231,8 +233,8 @@ def _doubled(happened: Iterable[Event], survey: Survey) -> Iterable[NotedJob]:
     for uuid, job in sorted(ledger.by_job(happened, survey).items()):
         causes = ledger.duplicate_causes(job)
         if causes:
-            counts = ", ".join(f"{count} by {cause.value}" for cause, count in causes.items())
-            done = f"; done {len(job.done)} times" if len(job.done) > 1 else ""
+            counts = _by_cause(causes)
+            done = f", processed {len(job.done)} times" if len(job.done) > 1 else ""
             yield NotedJob(uuid, job.started[0].at, counts + done)
 
 
@@ -261,23 +263,18 @@ def differences(run: StoredRun, events: Sequence[Event], account: Account | None
     """
     stored = [name for name in LEDGER_FIGURES if run.figures.get(name) is not None]
     if run.verdict is not Verdict.UNKNOWN and not any(isinstance(event, Phase) for event in events):
-        return "its logs have no phase of the run"
+        return "its logs do not contain any phase of the run"
     if not stored:
         return ""
     if account is None:
-        return "the survey of its jobs is missing"
+        return "the final snapshot of its jobs is missing"
     recomputed = ledger.figures(account, events)
     return "; ".join(
-        f"{name}: {run.figures[name]} by the result, {recomputed.get(name)} by its logs"
+        f"{name} is {run.figures[name]} in the result, but {recomputed.get(name)} in the logs"
         for name in stored
         if recomputed.get(name) != run.figures[name]
     )
 
-
-BARS = " ▁▂▃▄▅▆▇█"
-
-WIDTH = 60
-"""Maximum number of bars in a sparkline. Each covers a second or more."""
 
 LABEL = 14
 """Columns of a line's label."""
@@ -286,46 +283,31 @@ SHOWN_LOSSES = 10
 """Maximum number of lost jobs that an outcome lists. The log has them all."""
 
 
-def lines(report: Report) -> list[str]:
-    """Return the report as text."""
-    run = report.run
-    facts = (*run.parts, f"target {run.choices.target}", f"seed {run.seed}", f"rounds {run.rounds}")
-    return [
-        _line("drill", run.drill),
-        _line("expected", " ".join(run.hypothesis.split())),
-        _line("run", f"{at(run.began)}, {', '.join(facts)}"),
-        *(account_lines(report.account, report.timing) if report.account else []),
-        *(_line(reason.verdict.value, reason.what) for reason in run.reasons),
-        *_figures(run.figures),
-        *_phases(report),
-        *_bars(report),
-        *_jobs("not done", report.lost),
-        *_jobs("doubled", report.doubled),
-        _line("kept", report.folder),
-        _line("again", run.command),
-    ]
-
-
 def outcome_lines(outcome: Outcome) -> list[str]:
     """Return an outcome as text: its account, the first lost jobs, and its reasons."""
     account, lost = outcome.account, ledger.losses(outcome.account) if outcome.account else ()
     return [
         *(account_lines(account, outcome.timing) if account else []),
-        *(_line("LOST", _loss(loss)) for loss in lost[:SHOWN_LOSSES]),
-        *([_line("LOST", f"and {len(lost) - SHOWN_LOSSES} more")] if lost[SHOWN_LOSSES:] else []),
+        *(_line("Lost", _loss(loss)) for loss in lost[:SHOWN_LOSSES]),
+        *([_line("Lost", f"and {len(lost) - SHOWN_LOSSES} more")] if lost[SHOWN_LOSSES:] else []),
         *(_line(verdict.value, reason) for verdict, reason in outcome.found),
     ]
 
 
 def account_lines(account: Account, timing: Timing) -> list[str]:
-    """Return the account as text: job counts, and the timing settings behind the verdict."""
+    """Return `account_fields` as plain lines."""
+    return [_line(label, text) for label, text in account_fields(account, timing)]
+
+
+def account_fields(account: Account, timing: Timing) -> list[tuple[str, str]]:
+    """Return labels and values: job counts, and the timing settings behind the verdict."""
     return [
-        _line("asked", _asked(account)),
-        _line("acknowledged", _fates(account)),
-        _line("duplicates", _duplicates(account)),
+        ("Submitted", _asked(account)),
+        ("Acknowledged", _fates(account)),
+        ("Duplicates", _duplicates(account)),
         *_mistaken(account),
         *_kills(account),
-        _line("times", _times(timing)),
+        ("Timing", _times(timing)),
     ]
 
 
@@ -349,95 +331,61 @@ def _asked(account: Account) -> str:
     unknown = (
         f"{unacknowledged.in_doubt} with unknown outcome{_added(unacknowledged.in_doubt_there)}"
     )
-    return f"{account.asked}: {len(account.entries)} acknowledged, {rejected}, {unknown}"
+    asked = counted(account.asked, "job")
+    return f"{asked}: {len(account.entries):,} acknowledged, {rejected}, {unknown}"
 
 
 def _added(count: int) -> str:
     """Return a suffix for jobs that exist although their add was not acknowledged."""
-    return f" ({count} added all the same)" if count else ""
+    return f" ({count} added anyway)" if count else ""
 
 
 def _fates(account: Account) -> str:
     fates = account.fates
     shown = (fate for fate in Fate if fates[fate] or fate in (Fate.PROCESSED, Fate.LOST))
-    return ", ".join(f"{fates[fate]} {fate.value}" for fate in shown)
+    return ", ".join(f"{fates[fate]:,} {fate.value.lower()}" for fate in shown)
+
+
+def _by_cause(duplicates: Mapping[Cause, int]) -> str:
+    return ", ".join(f"{count} caused by {cause.value}" for cause, count in duplicates.items())
 
 
 def _duplicates(account: Account) -> str:
-    counts = [f"{count} by {cause.value}" for cause, count in account.duplicates.items()]
-    return f"{', '.join(counts) or 'none'}; {account.done_twice} jobs done more than once"
+    twice = counted(account.done_twice, "job")
+    return f"{_by_cause(account.duplicates) or 'none'} ({twice} processed more than once)"
 
 
-def _mistaken(account: Account) -> Iterator[str]:
+def _mistaken(account: Account) -> Iterator[tuple[str, str]]:
     if count := ledger.mistaken_jobs(account):
-        yield _line("reused ids", f"{count} not done: a worker took them for others")
+        jobs = counted(count, "job was", "jobs were")
+        yield "Reused IDs", f"{jobs} mistaken for an older job and never processed"
 
 
-def _kills(account: Account) -> Iterator[str]:
+def _kills(account: Account) -> Iterator[tuple[str, str]]:
     if not account.faults:
         return
     if lags := [kill.most_lag for kill in account.faults if kill.most_lag is not None]:
-        yield _line("failovers", f"{len(lags)}; replicas may lack the last {max(lags)}ms")
+        yield "Failovers", f"{len(lags)} (replicas may have missed the last {max(lags)}ms)"
         return
     known = [kill.delayed_fsyncs for kill in account.faults if kill.delayed_fsyncs is not None]
     unknown = len(account.faults) - len(known)
-    late = f"aof_delayed_fsync rose by {sum(known)}" + (f", {unknown} unknown" if unknown else "")
-    busy = f"{sum(bool(kill.fsync_pending) for kill in account.faults)} met an fsync under way"
-    cuts = f"; {len(account.power_cuts)} were power cuts" if account.power_cuts else ""
-    yield _line("kill -9", f"{len(account.faults)} times; {late}; {busy}{cuts}")
+    busy = sum(bool(kill.fsync_pending) for kill in account.faults)
+    cuts = f", {counted(len(account.power_cuts), 'power cut')}" if account.power_cuts else ""
+    yield "Kills", f"{len(account.faults)} ({busy} during an fsync{cuts})"
+    unmeasured = f" (not measured for {counted(unknown, 'kill')})" if unknown else ""
+    yield "Slow fsyncs", f"aof_delayed_fsync increased by {sum(known)}{unmeasured}"
 
 
 def _times(timing: Timing) -> str:
     return (
-        f"lock {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
-        f"{' (shortened)' if timing.shortened else ''}, window {timing.window}ms"
+        f"lock duration {timing.lock_duration}ms, stalled interval {timing.stalled_interval}ms"
+        f"{' (shortened)' if timing.shortened else ''}, loss window {timing.window}ms"
     )
 
 
 def _loss(loss: LostJob) -> str:
     when = f"{loss.age}ms before kill {loss.kill.round}" if loss.kill else "after the last kill"
     return f"{loss.entry.uuid} acknowledged {at(loss.entry.acknowledged_at)}, {when}"
-
-
-def _figures(figures: Mapping[str, float | None]) -> Iterator[str]:
-    """Return the figures that are not zero."""
-    shown = [f"{name} {figure(value)}" for name, value in figures.items() if value != 0]
-    if shown:
-        yield _line("figures", ", ".join(shown))
-
-
-def _phases(report: Report) -> Iterator[str]:
-    for phase in report.phases:
-        number = f" {phase.round}" if phase.round else ""
-        began = (phase.at - report.origin) / 1000
-        yield _line(f"{began:8.2f}s", f"{phase.part.value}{number}, {phase.until - phase.at}ms")
-
-
-def _bars(report: Report) -> Iterator[str]:
-    """Draw how many adds were acknowledged and jobs done, a bar for each second or more."""
-    if report.account is None:
-        return
-    seconds = per_second(report)
-    seconds_per_bar = -(-len(seconds) // WIDTH) or 1
-    length = seconds_per_bar * max(1000, report.step) // 1000
-    for name in ("acknowledged", "done"):
-        counts = [getattr(second, name) for second in seconds]
-        sums = [
-            sum(counts[first : first + seconds_per_bar])
-            for first in range(0, len(counts), seconds_per_bar)
-        ]
-        most = max(sums, default=0)
-        drawn = "".join(BARS[_height(count, most)] for count in sums)
-        yield _line(name, f"{drawn}  a bar is {length}s, the highest {most}")
-
-
-def _height(count: int, most: int) -> int:
-    return 0 if not count else max(1, count * (len(BARS) - 1) // most)
-
-
-def _jobs(label: str, jobs: Iterable[NotedJob]) -> Iterator[str]:
-    for job in jobs:
-        yield _line(label, f"{job.uuid}  {at(job.at)}  {job.what}")
 
 
 def values(report: Report) -> Mapping[str, object]:
@@ -454,3 +402,6 @@ def values(report: Report) -> Mapping[str, object]:
         "doubled": [asdict(job) for job in report.doubled],
         "folder": report.folder,
     }
+
+
+former.forward(__name__)

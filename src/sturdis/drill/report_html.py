@@ -176,8 +176,8 @@ def _body(drill_report: Report) -> Iterator[str]:
         yield "<h2>Jobs</h2>"
         lines = report.account_lines(drill_report.account, drill_report.timing)
         yield f"<pre>{pages.text(chr(10).join(lines))}</pre>"
-    yield from _jobs("Lost or not done", "lost", drill_report.lost)
-    yield from _jobs("Doubled", "doubled", drill_report.doubled)
+    yield from _jobs("Lost or unprocessed jobs", "lost", drill_report.lost)
+    yield from _jobs("Duplicated jobs", "doubled", drill_report.doubled)
     yield from _numbers(drill_report)
 
 
@@ -186,7 +186,7 @@ def _facts(drill_report: Report) -> Iterator[str]:
     rows = (
         ("began", at(run.began)),
         ("took", f"{(run.ended - run.began) / 1000:.1f}s"),
-        ("server, client", ", ".join(run.parts) or "not known"),
+        ("server, client", ", ".join(run.parts) or "unknown"),
         ("target", run.choices.target),
         ("fault", run.fault),
         ("undone by", run.undo),
@@ -210,7 +210,7 @@ def _numbers(drill_report: Report) -> Iterator[str]:
     yield from _table("figures", ("figure", "value"), figures)
     if drill_report.account is None:
         return
-    yield "<details><summary>The timeline in numbers</summary>"
+    yield "<details><summary>Timeline data</summary>"
     names = tuple(report.COUNTED.values())
     seconds = (
         (f"{bucket.at / 1000:.1f}", *(str(getattr(bucket, name)) for name in names))

@@ -82,18 +82,20 @@ class _Rounds:
         """Prepare the fault, start the load, and wait until jobs are added and processed."""
         steady = self._scenario.steady
         with self._phase(PhaseName.STEADY):
-            with self._abort_on_error(Verdict.UNKNOWN, "the fault could not be prepared"):
+            with self._abort_on_error(Verdict.UNKNOWN, "cannot prepare the fault"):
                 self.stage.fault.prepare()
-            with self._abort_on_error(Verdict.UNKNOWN, "load could not be made"):
+            with self._abort_on_error(Verdict.UNKNOWN, "cannot generate load"):
                 self.loads = self.stage.start_loads()
             if self.loads and not self._wait_for_counts(
                 steady.acknowledged, steady.processed, steady.within
             ):
                 self._abort(
                     Verdict.UNKNOWN,
-                    f"no steady state within {steady.within:g}s: {self._log.count(Acknowledged)} "
-                    f"of {steady.acknowledged} acknowledged, {self._log.count(Done)} of "
-                    f"{steady.processed} processed",
+                    (
+                        f"the load did not reach a steady state within {steady.within:g}s: "
+                        f"{self._log.count(Acknowledged)} of {steady.acknowledged} jobs "
+                        f"acknowledged, {self._log.count(Done)} of {steady.processed} processed"
+                    ),
                 )
 
     def break_once(self, number: int, under_load: float) -> None:
@@ -105,7 +107,7 @@ class _Rounds:
         try:
             with (
                 self._phase(PhaseName.FAULT, number),
-                self._abort_on_error(Verdict.UNKNOWN, "the fault could not be injected"),
+                self._abort_on_error(Verdict.UNKNOWN, "cannot inject the fault"),
             ):
                 stage.still_allowed()
                 stage.log.append(*stage.fault.inject(number)).result()
@@ -122,7 +124,7 @@ class _Rounds:
         if not self.loads:
             return None
         stage = self.stage
-        with self._abort_on_error(Verdict.UNKNOWN, "the jobs could not be surveyed"):
+        with self._abort_on_error(Verdict.UNKNOWN, "cannot read the final state of the jobs"):
             with self._phase(PhaseName.SETTLE):
                 for load in self.loads:
                     load.stop_adding()
@@ -155,8 +157,10 @@ class _Rounds:
                 more = self._log.count(Acknowledged) - before
                 self._abort(
                     Verdict.FAIL,
-                    f"{more} of {least} adds were acknowledged within {within:g}s after fault "
-                    f"{number} was undone",
+                    (
+                        f"only {more} of {least} new jobs were acknowledged within {within:g}s "
+                        f"after fault {number} was undone"
+                    ),
                 )
 
     def _settle(self) -> None:

@@ -16,7 +16,6 @@ from sturdis.drill.scenario import MOST_ROUNDS, NEVER, Scenario
 from sturdis.drill.verdict import Outcome
 from sturdis.errors import FormatError, SturdisError, UsageError
 from sturdis.model.report import Verdict
-from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.drill.events import PhaseName, Survey
@@ -156,8 +155,8 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
             raise UsageError(
                 "usage",
                 f"{option} {value} is out of range",
-                why=f"it is a whole number from {least} to {most}",
-                do=f"{sturdis()} drill run --help",
+                why=f"the value must be a whole number from {least} to {most}",
+                do=f"pass a number in that range, or omit {option}",
             )
     options = {
         "--server": choices.server is not None,
@@ -168,9 +167,9 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
         if is_given and choices.target != LOCAL:
             raise UsageError(
                 "usage",
-                f"{option} works only with --target local",
-                why="other targets are running already",
-                do=f"leave out {option}, or --target and --context",
+                f"{option} only works with --target local",
+                why="it affects how the server is started, and other servers are already running",
+                do=f"remove {option}, or remove --target and --context",
             )
 
 
@@ -241,14 +240,14 @@ def _run_stored(
             store.write(run.folder, stored, survey)
         return stored
 
-    ended_by = "a bug in sturdis ended it"
+    ended_by = "the drill stopped because of a bug in Sturdis"
     with signals.once():  # a second Ctrl-C would leave the run without a result
         try:
             result = finish(
                 *run_on(target, run, lambda phase, number: notify(PhaseBegun(phase, number)))
             )
         except KeyboardInterrupt:
-            ended_by = "it was interrupted"
+            ended_by = "the drill was interrupted"
             raise
         except SturdisError as error:
             ended_by = _reason(error)

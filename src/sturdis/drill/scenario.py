@@ -56,7 +56,7 @@ Abilities = Mapping[Ability, str]
 """Why the target lacks each ability; empty if it has it. Unlisted abilities are lacking."""
 
 
-NEVER = "this kind of target never has it"
+NEVER = "not supported on this kind of server"
 """The reason given for an ability that is missing from a target's `Abilities`."""
 
 
@@ -92,11 +92,13 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         given = (self.equals, self.at_least, self.at_most)
         limits = [limit for limit in given if limit is not None]
         if not limits:
-            raise ValueError("it must be: `equals`, `at_least` or `at_most`, or any figure passes")
+            raise ValueError(
+                "must set `equals`, `at_least` or `at_most`, or else any value would pass"
+            )
         if any(map(isnan, limits)):
-            raise ValueError("it must be: numbers")
+            raise ValueError("the limits must be numbers")
         if not any(map(self.holds, limits)):
-            raise ValueError(f"it must be: what a figure can be, not {self}")
+            raise ValueError(f"no value can be {self}")
 
     def __str__(self) -> str:
         """Return the limits as text: `at least 1 and at most 3`."""
@@ -127,14 +129,14 @@ def judge_figures(
     for name, expectation in expected.items():
         figure = figures.get(name)
         if figure is None:
-            findings.append((Verdict.UNKNOWN, f"{name} was not measured; expected {expectation}"))
+            findings.append((Verdict.UNKNOWN, f"{name} was not measured (expected {expectation})"))
             continue
         measured = f"{name} {figure:g}{_of(expectation.of, figures)}"
         if expectation.holds(figure):
             findings.append((Verdict.PASS, f"{measured}{AS_EXPECTED}{expectation}"))
         else:
             verdict = Verdict.UNKNOWN if name == UNMET else Verdict.FAIL
-            findings.append((verdict, f"{measured}; expected {expectation}"))
+            findings.append((verdict, f"{measured}, but expected {expectation}"))
     return findings
 
 
@@ -278,7 +280,7 @@ def read(text: str, *, source: str) -> Scenario:
         "drill.invalid",
         f"{count} in the drill {source}",
         why="\n".join(map(str, sorted(problems))),
-        do=f"correct {source}; docs/drills.md explains every field",
+        do=f"correct {source}. See docs/drills.md for a description of every field",
     )
 
 
@@ -340,18 +342,30 @@ def _invalid_values(scenario: Scenario, parsed: Text) -> Iterator[Problem]:
     """Yield a problem for each value that is well-formed but invalid."""
     least, most = scenario.under_load
     wrong = (
-        (not NAME.fullmatch(scenario.name), ("name",), "small letters, digits and hyphens"),
-        (not scenario.hypothesis.strip(), ("hypothesis",), "a sentence that may be false"),
-        (not scenario.undo.strip(), ("undo",), "a sentence: how the fault is undone"),
-        (not 1 <= scenario.rounds <= MOST_ROUNDS, ("rounds",), f"from 1 to {MOST_ROUNDS:,}"),
-        (not 0 <= least <= most, ("under_load",), "the shortest time, then the longest"),
-        (scenario.observe < 0, ("observe",), "seconds, 0 or more"),
+        (
+            not NAME.fullmatch(scenario.name),
+            ("name",),
+            "may only contain lowercase letters, digits and hyphens",
+        ),
+        (not scenario.hypothesis.strip(), ("hypothesis",), "must describe the expected outcome"),
+        (not scenario.undo.strip(), ("undo",), "must describe how the fault is undone"),
+        (
+            not 1 <= scenario.rounds <= MOST_ROUNDS,
+            ("rounds",),
+            f"must be from 1 to {MOST_ROUNDS:,}",
+        ),
+        (
+            not 0 <= least <= most,
+            ("under_load",),
+            "must be the shortest time followed by the longest",
+        ),
+        (scenario.observe < 0, ("observe",), "must be 0 or more seconds"),
         (
             scenario.load is None and not scenario.expect.figures,
             ("expect",),
-            "without load a drill needs figures to expect",
+            "must list the expected figures, because the drill has no load",
         ),
     )
     for is_wrong, path, wanted in wrong:
         if is_wrong:
-            yield Problem(parsed.line(path), f"{yaml_lines.dotted(path)}: it must be: {wanted}")
+            yield Problem(parsed.line(path), f"{yaml_lines.dotted(path)}: {wanted}")

@@ -33,14 +33,19 @@ def find(named: str) -> Scenario:
         return _read(paths[named])
     raise DrillError(
         "drill.unknown",
-        f"there is no drill {named!r}",
+        f"unknown drill {named!r}",
         why=errors.did_you_mean(named, paths),
-        do=f"{sturdis()} drill list    names them; the path of a file of your own ends in .yaml",
+        do="pass a path ending in .yaml to run your own drill, or list the built-in drills:\n"
+        f"  {sturdis()} drill list",
     )
 
 
 def _read(path: Path) -> Scenario:
-    text = read_yaml(path, "drill", do=f"name a drill of `{sturdis()} drill list`, or a YAML file")
+    text = read_yaml(
+        path,
+        "drill",
+        do=f"pass a readable YAML file, or choose a built-in drill:\n  {sturdis()} drill list",
+    )
     return scenario.read(text, source=str(path))
 
 
@@ -61,7 +66,7 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     except (OSError, ValueError) as error:
         raise DrillError(
             "drill.unreadable",
-            f"the {kind} {path} cannot be read",
+            f"cannot read the {kind} {path}",
             why=getattr(error, "strerror", None) or str(error),
             do=do,
         ) from error

@@ -23,6 +23,7 @@ from sturdis.errors import DrillError, FormatError
 from sturdis.model import formats
 from sturdis.model.commands import PLAIN
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 KEPT = 50
 """Runs that are kept; older ones are removed when a new one begins."""
@@ -56,9 +57,10 @@ def alone() -> Iterator[None]:
         except BlockingIOError as error:
             raise DrillError(
                 "drill.running",
-                "another drill of this user is running",
-                why=f"its process holds {home() / LOCK}",
-                do="wait until it ends, or press Ctrl-C there: it undoes its changes",
+                "you are already running another drill",
+                why=f"its process has locked {home() / LOCK}",
+                do="wait for it to finish, or press Ctrl-C in its terminal to stop it and undo "
+                "its changes",
             ) from error
         yield
     finally:
@@ -77,9 +79,9 @@ def refuse_left_behind() -> None:
             journal.require_readable(folder)
         raise DrillError(
             "drill.left_behind",
-            f"{len(runs)} earlier {'drill' if len(runs) == 1 else 'drills'} left something behind",
-            why=f"its process was killed: {runs[0]}",
-            do=f"{sturdis()} drill undo",
+            f"{counted(len(runs), 'earlier drill')} left changes behind",
+            why=f"the drill in {runs[0]} was killed before it could clean up",
+            do=f"undo the changes:\n  {sturdis()} drill undo",
         )
 
 
@@ -128,7 +130,7 @@ def readable_alternative() -> str:
     for folder in reversed(_folders()):
         if (folder / RESULT).is_file() and _is_readable(folder):
             command = PLAIN.sturdis("drill report", folder.name)
-            return f"{command}    shows the latest run that this release can read"
+            return f"Or show the latest run that this version can read:\n  {command}"
     return ""
 
 
@@ -184,9 +186,9 @@ def find(named: str | None) -> Path:
         return matches[-1]
     raise DrillError(
         "drill.no_run",
-        f"there is no run {named!r}" if named else "no drill has been run yet",
-        why=f"{home()} holds {len(runs)} runs; the last {KEPT} are kept",
-        do=f"{sturdis()} drill run kill-9    runs one",
+        f"no drill run matches {named!r}" if named else "no drills have been run yet",
+        why=f"{home()} contains {counted(len(runs), 'run')}. Only the last {KEPT} are kept",
+        do=f"run a drill, for example:\n  {sturdis()} drill run kill-9",
     )
 
 
@@ -222,7 +224,9 @@ def damaged(folder: Path, why: str) -> DrillError:
 def _unwritable(path: Path, error: OSError) -> DrillError:
     return DrillError(
         "drill.log_lost",
-        f"the run's folder {path} cannot be written or read",
+        f"cannot access the run's directory {path}",
         why=error.strerror or str(error),
-        do=journal.advice(error, "where runs are stored; XDG_STATE_HOME sets the place"),
+        do=journal.advice(
+            error, " where runs are stored, or set XDG_STATE_HOME to store them elsewhere"
+        ),
     )

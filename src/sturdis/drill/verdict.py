@@ -17,6 +17,7 @@ from sturdis.drill.events import Event, Killed, Survey
 from sturdis.drill.ledger import LOST_TO_REUSED_IDS, Account, Fate, LostJob, losses
 from sturdis.drill.scenario import AllowedLoss, Expected, Figures, LoadSpec, Scenario, judge_figures
 from sturdis.model.report import SEVERITY, Verdict
+from sturdis.text.units import counted
 
 LEAST_WINDOW = 2000
 """Milliseconds for which servers hold writes back while an fsync is under way."""
@@ -30,7 +31,7 @@ STALLED_CHECKS = 2
 LONGEST_FSYNC = "longest_fsync"
 """Name of the figure that holds the longest measured fsync, in seconds."""
 
-REUSED = "because a worker took it for an older job with the same id"
+REUSED = "because a worker mistook it for an older job with the same ID"
 """After a rollback BullMQ reuses job ids, and workers identify jobs only by id."""
 
 
@@ -129,7 +130,7 @@ def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Out
     if not ran.ended_by:  # a run that ended early has few figures
         findings += judge_figures(figures, scenario.expect.figures)
     if not findings:
-        findings = [(Verdict.UNKNOWN, "the drill expects nothing, and saw no job")]
+        findings = [(Verdict.UNKNOWN, "the drill has no expectations and saw no jobs")]
     return Outcome(worst_first(findings), figures, account, timing)
 
 
@@ -146,14 +147,14 @@ def _unexpected(
         return  # they are reported already
     count = sum(not (loss.mistaken or may_be_lost(loss, expected.lost)) for loss in losses(account))
     if count:
-        yield Verdict.FAIL, f"{_lost_jobs(count)}; allowed: {expected.lost.value}"
+        yield Verdict.FAIL, f"{_lost_jobs(count)} (allowed loss: {expected.lost.value})"
     mistaken = ledger.mistaken_jobs(account)
     if (
         mistaken
         and expected.lost is AllowedLoss.NONE
         and LOST_TO_REUSED_IDS not in expected.figures
     ):
-        yield Verdict.FAIL, f"{LOST_TO_REUSED_IDS} {mistaken}; expected 0"
+        yield Verdict.FAIL, f"{LOST_TO_REUSED_IDS} {mistaken}, but expected 0"
 
 
 def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
@@ -193,15 +194,23 @@ def settled_at(account: Account, timing: Timing) -> int | None:
 def _too_early(account: Account, surveyed_at: int, timing: Timing) -> Findings:
     settled = settled_at(account, timing)
     if settled is None:
-        return [(Verdict.UNKNOWN, "the server was not seen to serve again after a fault")]
+        return [(Verdict.UNKNOWN, "the server was not seen to recover after a fault")]
     if surveyed_at < settled:
         seconds = (settled - surveyed_at) / 1000
-        return [(Verdict.UNKNOWN, f"surveyed {seconds:.1f}s too early: jobs may be on their way")]
+        return [
+            (
+                Verdict.UNKNOWN,
+                (
+                    f"the jobs were checked {seconds:.1f}s too early, so some may still have been "
+                    f"in progress"
+                ),
+            )
+        ]
     return []
 
 
 def _lost_jobs(count: int) -> str:
-    return f"{count} acknowledged {'job' if count == 1 else 'jobs'} LOST"
+    return f"{counted(count, 'acknowledged job was', 'acknowledged jobs were')} lost"
 
 
 def _lost(account: Account, timing: Timing) -> Findings:
@@ -212,28 +221,31 @@ def _lost(account: Account, timing: Timing) -> Findings:
 def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
     """Return the verdict on a lost job (PASS if the fault explains it) and the cause."""
     if loss.destroyed:
-        what = "all data" if loss.destroyed.everything else "the bytes"
-        return Verdict.PASS, f"with {what} destroyed in round {loss.destroyed.round}"
+        what = "all data was" if loss.destroyed.everything else "part of the file was"
+        return Verdict.PASS, f"when {what} destroyed in round {loss.destroyed.round}"
     if loss.mistaken:
         return Verdict.PASS, REUSED
     if loss.kill is None:
-        return Verdict.FAIL, "without a kill after it"
+        return Verdict.FAIL, "although the server was not killed afterward"
     if loss.named:
         return _judge_named(loss, loss.kill, timing)
     if loss.kill.files_read or (loss.cut and not loss.late):
-        keeper = "the files" if loss.kill.most_lag is None else "its successor"
-        return Verdict.FAIL, f"before {_fault(loss, loss.kill)}, although {keeper} had it then"
+        keeper = "the data files" if loss.kill.most_lag is None else "the new master"
+        return (
+            Verdict.FAIL,
+            f"before {_fault(loss, loss.kill)}, although the write had reached {keeper}",
+        )
     return _judge_by_fsyncs(loss, loss.kill, timing)
 
 
 def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
     """Judge a lost job that the evidence lists as unwritten, unsynced or unreplicated."""
     cut, fault = loss.cut, _fault(loss, kill)
-    oldest, where = timing.window, "not written yet"
+    oldest, where = timing.window, "before being written to disk"
     if cut:
-        oldest, where = window_of(cut.longest_fsync), "not fsynced"
+        oldest, where = window_of(cut.longest_fsync), "before being fsynced"
     elif kill.most_lag is not None:
-        oldest, where = kill.most_lag, "not replicated yet"
+        oldest, where = kill.most_lag, "before being replicated"
     if loss.late:
         return _either_side(fault)
     if loss.age > oldest:
@@ -246,7 +258,7 @@ def _fault(loss: LostJob, kill: Killed) -> str:
 
 
 def _either_side(fault: str) -> tuple[Verdict, str]:
-    return Verdict.UNKNOWN, f"although acknowledged, before or after {fault}"
+    return Verdict.UNKNOWN, f"around {fault}, and may have been acknowledged before or after it"
 
 
 def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
@@ -259,20 +271,32 @@ def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdi
     if loss.late:
         return _either_side(f"kill {kill.round}")
     if kill.fsyncs_seen_at is not None and loss.entry.acknowledged_at >= kill.fsyncs_seen_at:
-        return Verdict.UNKNOWN, f"right before kill {kill.round}, which an fsync may have preceded"
+        return Verdict.UNKNOWN, f"right before kill {kill.round}, possibly during an fsync"
     if kill.fsync_pending is False:
-        return Verdict.FAIL, f"before kill {kill.round}, although no fsync was late or under way"
+        return (
+            Verdict.FAIL,
+            f"before kill {kill.round}, although no fsync was delayed or in progress",
+        )
     if loss.age > timing.window:
         return _too_old(loss, timing.window, f"kill {kill.round}")
-    return Verdict.UNKNOWN, f"before kill {kill.round}; whether fsyncs were late was not seen"
+    return (
+        Verdict.UNKNOWN,
+        f"before kill {kill.round}, and it is unknown whether an fsync was delayed",
+    )
 
 
 def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
     window = f"{timing.window / 1000:g}s"
     if loss.age <= timing.window:
-        return Verdict.PASS, f"within {window} of kill {kill.round}, which hit a slow fsync"
+        return (
+            Verdict.PASS,
+            f"within {window} of kill {kill.round}, which happened during a slow fsync",
+        )
     if timing.longest_fsync is None and kill.delayed_fsyncs:
-        return Verdict.UNKNOWN, f"more than {window} before a kill; fsyncs were not measured"
+        return (
+            Verdict.UNKNOWN,
+            f"more than {window} before a kill, and fsync times were not measured",
+        )
     return _too_old(loss, timing.window, f"kill {kill.round}")
 
 
@@ -281,20 +305,23 @@ def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
     cause = f"more than {window / 1000:g}s before {fault}"
     if loss.held > window:
         return Verdict.FAIL, cause
-    return Verdict.UNKNOWN, f"{cause}, which the server had not answered for some time"
+    return Verdict.UNKNOWN, f"{cause}, but the server had been unresponsive for some time"
 
 
 def _stuck(account: Account) -> Findings:
     kinds = (
-        (Fate.ORPHAN, Verdict.FAIL, "and orphaned: no worker will get them"),
-        (Fate.FAILED, Verdict.FAIL, "and failed, not on purpose"),
-        (Fate.STALLED, Verdict.PASS, "and failed as stalled: kept in `failed`"),
-        (Fate.HELD, Verdict.PASS, "and held by a failed child: kept in `waiting-children`"),
-        (Fate.PENDING, Verdict.UNKNOWN, "and still pending"),
+        (Fate.ORPHAN, Verdict.FAIL, "orphaned and will never reach a worker"),
+        (Fate.FAILED, Verdict.FAIL, "moved to `failed` unexpectedly"),
+        (Fate.STALLED, Verdict.PASS, "moved to `failed` after stalling"),
+        (Fate.HELD, Verdict.PASS, "left in `waiting-children` because a child job failed"),
+        (Fate.PENDING, Verdict.UNKNOWN, "still pending"),
     )
     fates = account.fates
     return [
-        (verdict, f"{fates[fate]} acknowledged {what}")
+        (
+            verdict,
+            f"{counted(fates[fate], 'acknowledged job was', 'acknowledged jobs were')} {what}",
+        )
         for fate, verdict, what in kinds
         if fates[fate]
     ]
@@ -303,21 +330,41 @@ def _stuck(account: Account) -> Findings:
 def _out_of_order(account: Account) -> Findings:
     findings: list[tuple[Verdict, str]] = []
     if early := len(account.parents_early):
-        findings.append((Verdict.FAIL, f"{early} parents started before their children were done"))
+        findings.append(
+            (
+                Verdict.FAIL,
+                f"{counted(early, 'parent job')} started before all child jobs had finished",
+            )
+        )
     if early := len(account.delayed_early):
-        findings.append((Verdict.FAIL, f"{early} delayed jobs started before they were due"))
+        findings.append((Verdict.FAIL, f"{counted(early, 'delayed job')} started too early"))
     return findings
 
 
 def _gaps(account: Account) -> Findings:
     findings: list[tuple[Verdict, str]] = []
     if not account.entries:
-        findings.append((Verdict.UNKNOWN, "no job was acknowledged"))
+        findings.append((Verdict.UNKNOWN, "no jobs were acknowledged"))
     unlogged = account.of(Fate.UNLOGGED)
     if count := sum(bool(entry.taken_for) for entry in unlogged):
-        findings.append((Verdict.PASS, f"{count} completed in Redis and not done, {REUSED}"))
+        findings.append(
+            (
+                Verdict.PASS,
+                f"{counted(count, 'job')} completed in Redis without being processed, {REUSED}",
+            )
+        )
     if count := sum(not entry.taken_for for entry in unlogged):
-        findings.append((Verdict.UNKNOWN, f"{count} completed in Redis and not done by the log"))
+        findings.append(
+            (
+                Verdict.UNKNOWN,
+                f"{counted(count, 'job')} completed in Redis without being logged by a worker",
+            )
+        )
     if account.strangers:
-        findings.append((Verdict.UNKNOWN, f"{len(account.strangers)} jobs that nobody logged"))
+        findings.append(
+            (
+                Verdict.UNKNOWN,
+                f"found {counted(len(account.strangers), 'job')} that no client logged",
+            )
+        )
     return findings

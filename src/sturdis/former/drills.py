@@ -19,6 +19,9 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
 
+TEXT = 78
+"""The former width of a description in `drill list -v`."""
+
 
 @dataclass(frozen=True)
 class Changes:

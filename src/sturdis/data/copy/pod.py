@@ -40,7 +40,9 @@ class PodFiles:
             block = (f"bs={CHUNK}", f"skip={start // CHUNK}", "count=1")
             chunk = self._run("dd", f"if={os.fspath(path)}", *block)[:wanted]
             if len(chunk) < wanted:
-                raise self._failed(f"only {start + len(chunk)} of {size} bytes of {path} arrived")
+                raise self._failed(
+                    f"received only {start + len(chunk):,} of {size:,} bytes of {path}"
+                )
             yield chunk
 
     def _run(self, *command: str) -> bytes:

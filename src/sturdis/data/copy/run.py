@@ -38,7 +38,7 @@ def copy(
         DataError: The directory cannot be written, or the copied files are damaged.
     """
     with reach(target, spec, reads_only=True) as reached:
-        reached.require_one_server("copy", "take a snapshot of each master, with BGSAVE")
+        reached.require_one_server("copy", "take a snapshot of each master with BGSAVE")
         files = CopyFolder(folder)
         if reached.container is not None:
             from sturdis.data.copy.pod import PodFiles

@@ -66,9 +66,9 @@ def hold_note(run_id: str, setting: str, *, name: str) -> Iterator[CopyNote]:
     except BlockingIOError as error:
         raise DataError(
             "data.locked",
-            f"another copy of {name} is under way",
-            why=f"another process holds {path}",
-            do="wait for it, then copy again",
+            f"another copy of {name} is in progress",
+            why=f"another process has locked {path}",
+            do="wait for it to finish, then try again",
         ) from error
     except OSError as error:
         raise _not_writable(path, error) from error
@@ -117,9 +117,10 @@ def _read_or_store(descriptor: int, path: Path, setting: str) -> str:
 def _not_writable(path: Path, error: OSError) -> DataError:
     return DataError(
         "data.not_writable",
-        f"no note can be left in {path.parent}",
-        why=f"{error.strerror}; without it, what a killed copy leaves set cannot be put back",
-        do="make room there and let this user write there, then copy again",
+        f"cannot write a state file in {path.parent}",
+        why=f"{error.strerror}. The file is needed to restore the server's settings if the copy "
+        "is killed",
+        do="make sure that the directory is writable and its disk has free space, then try again",
     )
 
 
@@ -154,9 +155,10 @@ class CopySource:
         if config["appendonly"] != "yes":
             raise TargetError(
                 "target.no_aof",
-                f"{self._address} keeps no append-only file",
-                why=f"its setting appendonly is {config['appendonly'] or 'not known to it'}",
-                do=f"{self._commands.sturdis('verify')}    says how to turn it on; then copy again",
+                f"{self._address} has no append-only file",
+                why=f"appendonly is {config['appendonly'] or 'not supported by this server'}",
+                do="turn on the append-only file, then try again. For instructions, run:\n"
+                f"  {self._commands.sturdis('verify')}",
             )
         return AofLocation(
             str(self._address),
@@ -179,7 +181,7 @@ class CopySource:
         with Link(self._address, life_seconds=LINK_SECONDS) as link:
             run_id = self._info(link, "server").get("run_id", "")
             if not re.fullmatch("[0-9a-f]{40}", run_id):  # it becomes a file name
-                raise not_heard(self._address, f"INFO gives {run_id!r} as its run_id")
+                raise not_heard(self._address, f"INFO reports an invalid run_id: {run_id!r}")
             setting = self._setting(link, KEEP)
         with hold_note(run_id, setting, name=str(self._address)) as note:
             try:
@@ -205,20 +207,21 @@ class CopySource:
             if refused:
                 raise self._rewrite_failed(refused)
             if failure := redis_rewrite.failure(self._info(link, "persistence")):
-                raise self._rewrite_failed(f"{failure}; see its log")
+                raise self._rewrite_failed(f"{failure}. See the server's log for details")
 
     def _release(self, info: dict[str, str]) -> Release:
         product, version = servers.told(info)
         release = servers.release_of(product, ".".join(version.split(".")[:3]))
         if release is None:
-            raise not_heard(self._address, f"INFO gives {version!r} as its release")
+            raise not_heard(self._address, f"INFO reports an invalid version: {version!r}")
         if release.too_old:
-            archive = PLAIN.sturdis("archive", "run", str(self._address), "file:///FOLDER")
+            archive = PLAIN.sturdis("archive", "run", str(self._address), "file:///DIR")
             raise ServerError(
                 "server.too_old",
-                f"{release} at {self._address} is too old to be copied",
-                why="before Redis 7.0 a rewrite replaces the append-only file while it is read",
-                do=f"{archive}    backs it up by replication",
+                f"{release} at {self._address} is too old to copy",
+                why="before Redis 7.0, a rewrite can replace the append-only file while it is "
+                "being read",
+                do=f"back it up by replication instead:\n  {archive}",
             )
         return release
 
@@ -242,17 +245,18 @@ class CopySource:
     def _allowed(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
-            f"{self._address} does not allow what a copy needs",
-            do="name a user who may CONFIG GET, CONFIG SET, INFO and BGREWRITEAOF",
+            f"{self._address} does not allow the commands needed for a copy",
+            do="connect as a user with permission to run CONFIG GET, CONFIG SET, INFO and "
+            "BGREWRITEAOF",
         )
 
     def _rewrite_failed(self, why: str) -> TargetError:
         return TargetError(
             "target.rewrite_failed",
-            f"{self._address} did not rewrite its append-only file",
+            f"{self._address} failed to rewrite its append-only file",
             why=why,
-            do=f"{self._commands.sturdis('verify')}    shows whether the server is well; then copy "
-            "again",
+            do="check the server for problems, then try again:\n"
+            f"  {self._commands.sturdis('verify')}",
         )
 
 
@@ -260,7 +264,7 @@ def _step(info: dict[str, str]) -> CopyProgress:
     done, total = (
         int(info.get(f"current_save_keys_{suffix}", 0)) for suffix in ("processed", "total")
     )
-    return CopyProgress("rewriting", done, total, "keys")
+    return CopyProgress("rewriting the append-only file", done, total, "keys")
 
 
 def _as_text(reply: Reply) -> str:

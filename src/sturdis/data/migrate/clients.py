@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from sturdis.data.migrate import preflight
 from sturdis.data.migrate.server import CLIENT_NAME, MovingServer
+from sturdis.text.units import counted
 
 POLL_SECONDS = 0.2
 
@@ -35,7 +36,9 @@ class LeavingClients:
         while connected := preflight.clients(leader.list_clients(), CLIENT_NAME):
             if time.monotonic() > deadline:
                 raise preflight.connected(str(leader), connected)
-            self._tell(f"clients that still use {leader}: {len(connected)}")
+            self._tell(
+                f"waiting for {counted(len(connected), 'client')} to disconnect from {leader}"
+            )
             pause.wait(POLL_SECONDS)
 
     def hold(self, leader: MovingServer) -> None:

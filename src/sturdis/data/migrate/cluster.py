@@ -89,8 +89,8 @@ def _in_cluster(do: str, place: ClusterPlace) -> str:
             "migrate", "--from", new
         ),
         PLAIN.sturdis("cli", "--target", old, "client", "list"): pods,
-        AT_OLD: f"typed into {place.prompt(place.old)}",
-        AT_NEW: f"typed into {place.prompt(place.new)}",
+        AT_OLD: f"{AT_OLD}. To open a Redis prompt in its pod:\n  {place.prompt(place.old)}",
+        AT_NEW: f"{AT_NEW}. To open a Redis prompt in its pod:\n  {place.prompt(place.new)}",
     }
     for plain, replacement in replacements.items():
         do = do.replace(plain, replacement)
@@ -110,17 +110,19 @@ def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
     }:
         raise MigrateError(
             "migrate.not_suited",
-            f"{old_pod.service} leads to {new} itself",
-            why="clients use that server already; if it was moved, that was confirmed",
-            do="name the Service of another server with --from",
+            f"{old_pod.service} already points to the new server, {new}",
+            why="clients already use that server. If you migrated to it, the migration has been "
+            "confirmed",
+            do="pass the Service of a different server to --from",
         )
     if source.tls is not None and spec.access.tls_secret is None:
         raise MigrateError(
             "migrate.not_suited",
-            f"{source} uses TLS, and {new} does not",
-            why="the spec names no certificate",
-            do="set access.tlsSecret in the spec to a Secret with tls.crt, tls.key and ca.crt, then"
-            f" run {sturdis()} apply",
+            f"{source} uses TLS, but {new} does not",
+            why="the config file does not specify a TLS certificate",
+            do="set access.tlsSecret in the config file to a Secret that contains tls.crt, "
+            "tls.key and ca.crt, then apply the change:\n"
+            f"  {sturdis()} apply",
         )
 
 

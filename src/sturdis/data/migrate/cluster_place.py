@@ -74,7 +74,7 @@ class ClusterPlace(Place):
         self._pods = {old: ref_of_pod(found.pod), new: pod or objects.place(spec).pod}
         self.commands = cluster.commands
         self.pod = str(self._pods[old])
-        self.origins = "the command line", "the spec"
+        self.origins = "the command line", "the config file"
         before, port = found.before, old.usual.port
         labels = self._selector(spec, forwards=forwards)
         self._closed_route = services.led_to(before, labels, port, services.CLOSED)
@@ -109,9 +109,10 @@ class ClusterPlace(Place):
         if forwards and all(port["port"] != REDIS_PORT for port in service_spec.get("ports", ())):
             raise MigrateError(
                 "migrate.clients",
-                f"no Service leads to the master of {spec.name}",
-                why="the deployment has no proxy, so its clients must ask its sentinels",
-                do="leave out --forward, and give the clients the sentinels when migrate says so",
+                f"no Service points to the master of {spec.name}",
+                why="the deployment has no proxy, so clients must find the master through Sentinel",
+                do="run the command without --forward, and configure your clients with the "
+                "Sentinel addresses when it asks you to stop them",
             )
         return dict(service_spec.get("selector") or metadata.selector(spec))
 
@@ -133,21 +134,25 @@ class ClusterPlace(Place):
         try:
             Link(login).close()
         except AccessError as error:
-            do = f"set access: {{open: true}} in the spec, then {self.commands.sturdis('apply')}"
-            if login.password:
-                do = (
-                    "name a Secret with that password in access.passwordSecret of the spec, then "
-                    + self.commands.sturdis("apply")
-                    if spec.access.password_secret is None
-                    else f"put that password into the Secret {spec.access.password_secret}, as "
-                    f"{metadata.PREVIOUS_KEY}, then {self.commands.sturdis('apply')}. Both are "
-                    "valid then"
+            change = "set access.open to true in the config file"
+            if login.password and spec.access.password_secret is None:
+                change = (
+                    "store the old server's password in a Secret, and set access.passwordSecret "
+                    "to its name in the config file"
+                )
+            elif login.password:
+                change = (
+                    f"add the old server's password to the Secret {spec.access.password_secret} "
+                    f"as {metadata.PREVIOUS_KEY}, so that both passwords are accepted"
                 )
             raise MigrateError(
                 "migrate.clients",
-                f"{self.new} would refuse the clients of {self.old}",
+                f"{self.new} would reject the credentials that clients use for {self.old}",
                 why=error.why,
-                do=f"{do}; or leave out --forward, and give clients the new address and password",
+                do=f"{change}. Then apply the change:\n"
+                f"  {self.commands.sturdis('apply')}\n"
+                "Or migrate without --forward, and give your clients the new address and "
+                "password",
             ) from error
 
     def _refuse_unlabelled(self, spec: Spec) -> None:
@@ -175,10 +180,13 @@ class ClusterPlace(Place):
             (label,) = (f"{key}={value}" for key, value in wanted)
             raise MigrateError(
                 "migrate.clients",
-                f"the NetworkPolicy of {spec.name} would not admit {listed(shut_out, 5)}",
-                why=f"clients, and the old server for the way back, need the label {label}",
-                do=f"{self.commands.kubectl('label', 'pod', *shut_out, label)}; add it to the"
-                " templates of all clients' pods too, or new ones would lack it",
+                f"the NetworkPolicy of {spec.name} would block {listed(shut_out, 5)}",
+                why=f"client pods need the label {label}. The old server also needs it for a "
+                "rollback",
+                do="label the pods:\n"
+                f"  {self.commands.kubectl('label', 'pod', *shut_out, label)}\n"
+                "Also add the label to the pod template of every client, so that new pods "
+                "get it",
             )
 
     def is_settled(self, goal: Goal) -> bool:
@@ -192,11 +200,11 @@ class ClusterPlace(Place):
         """Yield each planned change in the cluster, as an action and a description."""
         service, keeper = self._old_pod.service, self._old_pod.keeper
         if goal is Goal.MOVE and self._keeper_service is None:
-            yield "create", f"{keeper}, which keeps leading to {self._pods[self.old]}"
+            yield "create", f"{keeper}, which will keep pointing to {self._pods[self.old]}"
         if goal is Goal.MOVE and self.clients:
-            yield "change", f"{service}, which leads clients to {self._pods[self.new]} then"
+            yield "change", f"{service} to point to {self._pods[self.new]}"
         if goal is Goal.ABORT and self.clients:
-            yield "change", f"{service}, which leads clients to {self._pods[self.old]} again"
+            yield "change", f"{service} to point to {self._pods[self.old]} again"
         if goal is not Goal.MOVE:
             yield "delete", f"{keeper}"
 
@@ -239,9 +247,10 @@ class ClusterPlace(Place):
                 return
         raise MigrateError(
             "migrate.clients",
-            f"{pod} has all data, and is not ready, so clients were not moved",
-            why="no Service leads to a pod that is not ready",
-            do=self.commands.kubectl("describe", "pod", pod.name, namespace=pod.namespace),
+            f"{pod} has all the data but is not ready, so clients were not switched",
+            why="a Service does not send traffic to a pod that is not ready",
+            do="find out why the pod is not ready:\n  "
+            + self.commands.kubectl("describe", "pod", pod.name, namespace=pod.namespace),
         )
 
     def hold(self, _leader: MovingServer) -> None:

@@ -51,7 +51,7 @@ def difference(leader: Link, follower: Link, keys: Iterable[Key], seconds: float
             # A key that expires between the two reads is gone from both the second time.
             if _differing(leader, follower, [key]) and _differing(leader, follower, [key]):
                 name = printable(key.decode(errors="replace"))
-                return f"the key {name} in database {db or 0} has different values"
+                return f"the key {name} in database {db or 0} has a different value on each server"
     return ""
 
 

@@ -1,6 +1,6 @@
 """Whether one server can hold the data of another, and what to do if it cannot."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import Struct
 
@@ -9,7 +9,7 @@ from sturdis.data.migrate.observed import Observed
 from sturdis.model import replies, servers
 from sturdis.model.facts import Unseen
 from sturdis.model.servers import DATABASES
-from sturdis.text.units import listed
+from sturdis.text.units import capitalized, counted, listed
 
 MODULE_OF_TYPE = {
     "CMSk-TYPE": "bf",
@@ -23,9 +23,7 @@ MODULE_OF_TYPE = {
 }
 """The modules that come with Redis 8, by the types of their keys."""
 
-POD_MODULES = (
-    "the pods of a Sturdis deployment load none of the modules that the Redis 8 image bundles"
-)
+POD_MODULES = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
 """Added to messages about a module that a pod lacks; docs/decisions/migrate.md#modules."""
 
 
@@ -61,8 +59,14 @@ class Transfer(Struct, frozen=True):
     databases: int = DATABASES
     """How many databases the receiver has."""
     libraries: Mapping[bytes, bytes] | Unseen = {}
-    names: tuple[str, str] = ("source", "target")
+    names: tuple[str, str] = ("old server", "new server")
     """The names of sender and receiver in messages."""
+
+
+def combined_advice(remedies: Iterable[str]) -> str:
+    """Return several remedies as the `do` text of one error, each starting on a new line."""
+    first, *later = remedies
+    return "\n".join((first, *map(capitalized, later)))
 
 
 def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
@@ -72,24 +76,33 @@ def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
     expire = replies.fields_expire(sender.info) if expire is None else expire
     if expire and not receiver.expires_fields:
         example = transfer.inventory.expiring_hash
-        hashes = f"hashes, such as {example}," if example else "hashes"
-        persist = f"end these expiries on the {source}: HPERSIST KEY FIELDS 1 FIELD"
+        hashes = f"some hashes (such as {example})" if example else "some hashes"
+        persist = f"remove the expiration times on the {source} with `HPERSIST KEY FIELDS 1 FIELD`"
         yield (
-            f"fields of {hashes} expire by themselves, and {receiver.product} cannot do that",
-            f"move to Redis 7.4, Valkey 9 or newer; or {persist}",
+            f"{hashes} have fields that expire, which {receiver.product} does not support",
+            f"migrate to Redis 7.4, Valkey 9 or later, or {persist}",
         )
     if (highest := sender.highest_database) >= transfer.databases:
         yield (
-            f"the {source} uses database {highest}, and the {target} has {transfer.databases}",
-            f"set databases {highest + 1} in the {target}'s configuration",
+            (
+                f"the {source} uses database {highest}, but the {target} has only "
+                f"{counted(transfer.databases, 'database')}"
+            ),
+            f"set `databases {highest + 1}` in the {target}'s configuration",
         )
     libraries = transfer.libraries
     has_functions = not (receiver.release.too_old or servers.is_dragonfly(receiver.info))
     if not isinstance(libraries, Unseen) and libraries and not has_functions:
         names = listed([name.decode(errors="replace") for name in libraries], 3)
         yield (
-            f"the {source} has functions ({names}), and {receiver.product} cannot have any",
-            f"move to Redis 7.0 or newer, or to Valkey; or function delete NAME    on the {source}",
+            (
+                f"the {source} has function libraries ({names}), which {receiver.product} does not "
+                "support"
+            ),
+            (
+                f"migrate to Valkey or to Redis 7.0 or later, or delete the libraries on the "
+                f"{source} with `FUNCTION DELETE NAME`"
+            ),
         )
     for keys in transfer.inventory.other_keys:
         yield from _other_keys(transfer, keys)
@@ -97,19 +110,24 @@ def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:
 
 def _other_keys(transfer: Transfer, keys: OtherKeys) -> Iterator[tuple[str, str]]:
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
-    problem = f"the {source} has keys of type {keys.type} ({keys.count:,}, such as {keys.example})"
-    delete = f"delete them on the {source} (scan 0 type {keys.type} finds them)"
+    problem = (
+        f"the {source} has {counted(keys.count, 'key')} of type {keys.type} (such as "
+        f"{keys.example})"
+    )
+    delete = f"delete these keys on the {source} (find them with `SCAN 0 TYPE {keys.type}`)"
     module = MODULE_OF_TYPE.get(keys.type)
     if module in sender.modules and module not in receiver.modules:
-        pods = f": {POD_MODULES}" if receiver.is_pod else ""
+        pods = f". {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"{problem}, and the {target} lacks the module {module}{pods}",
-            f"move to {sender.product} or newer with that module; or {delete}",
+            f"{problem}, but the {target} does not have the {module} module{pods}",
+            f"migrate to {sender.product} or later with that module, or {delete}",
         )
     elif transfer.copies:
-        replicate = f"move without --copy to {sender.product} or newer with the same modules; or "
+        replicate = (
+            f"migrate without --copy to {sender.product} or later with the same modules, or "
+        )
         yield (
-            f"{problem}, which only replication can move",
+            f"{problem}, which can only be migrated by replication",
             delete if servers.is_dragonfly(sender.info) else replicate + delete,
         )
 
@@ -118,17 +136,18 @@ def warnings(transfer: Transfer) -> Iterator[str]:
     """Yield warnings about non-key data and features that the receiver will lack."""
     sender, receiver, (source, target) = transfer.sender, transfer.receiver, transfer.names
     if lacking := sorted(sender.modules.keys() - receiver.modules.keys() - {"lua", "vectorset"}):
-        pods = f"; {POD_MODULES}" if receiver.is_pod else ""
+        pods = f". {POD_MODULES}" if receiver.is_pod else ""
         yield (
-            f"the {target} lacks modules of the {source} ({listed(lacking, 6)}): their commands "
-            f"will fail there, and what they store outside of keys is not moved{pods}"
+            f"the {target} is missing modules that the {source} has ({listed(lacking, 6)}). Their "
+            "commands will fail, and any data they store outside of keys will not be "
+            f"migrated{pods}"
         )
     if transfer.copies and sender.has_search_data:
-        yield "search indexes are not copied: create them again afterwards"
+        yield "search indexes are not copied, so you must recreate them after the migration"
     if transfer.copies and (streams := transfer.inventory.idempotent_streams):
         yield (
-            f"the idempotency records (XADD IDMP) of {streams:,} streams are not copied: a "
-            "producer that repeats a message across the move adds it twice"
+            f"the idempotency records (XADD IDMP) of {counted(streams, 'stream')} are not copied. "
+            "If a producer resends a message after the migration, it is added twice"
         )
 
 
@@ -137,9 +156,9 @@ def why_copied(sender: Observed, receiver: Observed) -> str:
     if observed.can_load(receiver, sender):
         return ""
     if servers.is_dragonfly(sender.info):
-        return "Dragonfly has no PSYNC"
+        return "Dragonfly does not support PSYNC"
     if lacking := observed.lacking_modules(receiver, sender):
-        return f"it could not load the data of the module {listed(lacking, 5)}"
+        return f"{receiver.product} cannot load data without these modules: {listed(lacking, 5)}"
     if servers.can_follow(receiver.release, sender.release, relaxed=True):
         return f"{receiver.product} cannot load the expiring hash fields of {sender.product}"
-    return f"{receiver.product} cannot replicate {sender.product}"
+    return f"{receiver.product} cannot replicate from {sender.product}"

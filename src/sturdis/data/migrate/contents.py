@@ -97,11 +97,15 @@ def difference(one: Link, other: Link, asked: Sequence[Question]) -> str:
             )
         for reply in (digests, other_digests):
             if isinstance(reply, ErrorReply):
-                raise RefusedError(f"EVAL_RO is refused: {reply.text}")
+                raise RefusedError(f"the server rejected EVAL_RO: {reply.text}")
         if digests != other_digests:
             return _first_difference(question.queues, texts(digests), texts(other_digests))
     keys, other_keys = (lasting_keys(_fields(link)) for link in (one, other))
-    return "" if keys == other_keys else f"there are {dict(keys)} and {dict(other_keys)} keys"
+    return (
+        ""
+        if keys == other_keys
+        else f"the key counts per database differ: {dict(keys)} and {dict(other_keys)}"
+    )
 
 
 def _is_unknown(reply: Reply) -> bool:
@@ -133,7 +137,10 @@ def _first_difference(
     for (queue, state), digest, other_digest in zip(states, digests, other_digests, strict=True):
         if digest != other_digest:
             sizes = (text.partition(":")[0] for text in (digest, other_digest))
-            return f"{queue} has {' and '.join(sizes)} jobs in {state.name}, or other ones"
+            return (
+                f"the {state.name} jobs of {queue} differ in number or ID (counts: "
+                f"{' and '.join(sizes)})"
+            )
     return ""
 
 

@@ -16,7 +16,6 @@ from sturdis.data.migrate import compatibility
 from sturdis.data.migrate.server import MovingServer
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.address import Address
-from sturdis.text.invocation import sturdis
 
 CHUNK = 1 << 16
 """Bytes that are read at once."""
@@ -195,12 +194,16 @@ def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
     """
     old, new = source.address, target.address
     if old.path or (old.tls is None) is not (new.tls is None):
-        raise _not_forwarded("only one of the two addresses uses TLS, or the old one is a socket")
+        raise _not_forwarded(
+            "only one of the two addresses uses TLS, or the old address is a Unix socket"
+        )
     try:
         login = replace(new, username=old.username, password=old.password)
         MovingServer(login).link.close()
     except SturdisError as error:
-        raise _not_forwarded(f"the new server refuses their login: {error.why}") from error
+        raise _not_forwarded(
+            f"the new server rejects the clients' credentials: {error.why}"
+        ) from error
 
 
 def refuse_copying(source: MovingServer, target: MovingServer) -> None:
@@ -214,25 +217,27 @@ def refuse_copying(source: MovingServer, target: MovingServer) -> None:
         source.take_inventory()
     old = source.look()
     if new.note is None and (why := compatibility.why_copied(old, new)):
-        raise _not_forwarded(f"{why}, and they would wait for a copy")
+        raise _not_forwarded(f"{why}, so clients would be blocked while all keys are copied")
     if new.note is not None and new.note.copying:
-        raise _not_forwarded("this move copies keys, and they would wait for that")
+        raise _not_forwarded(
+            "this migration copies keys, so clients would be blocked until the copy finishes"
+        )
 
 
 def _cannot_listen(address: Address, error: OSError) -> MigrateError:
     return MigrateError(
         "migrate.clients",
-        f"{address} cannot be listened on, so clients were not moved",
+        f"cannot listen on {address}, so clients were not switched",
         why=error.strerror or str(error),
-        do=f"run {sturdis()} migrate --forward on the old server's machine, with the right to "
-        "listen on its port",
+        do="run this command on the old server's machine, as a user with permission to listen "
+        "on its port",
     )
 
 
 def _not_forwarded(why: str) -> MigrateError:
     return MigrateError(
         "migrate.clients",
-        "clients of the old server cannot be forwarded to the new one",
+        "cannot forward clients from the old server to the new one",
         why=why,
-        do="leave out --forward, and stop the clients when migrate says so",
+        do="run the command without --forward, and stop your clients when it asks you to",
     )

@@ -26,8 +26,7 @@ from sturdis.data.shared import functions, key_copy
 from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.commands import PLAIN
 from sturdis.model.replies import number
-from sturdis.text.invocation import sturdis
-from sturdis.text.units import human_bytes
+from sturdis.text.units import counted, human_bytes
 
 if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
@@ -212,7 +211,7 @@ class Handover:
 
     def _follow(self, side: Side) -> None:
         server, other = self._both(side)
-        self._tell(f"{server} begins to replicate {other}")
+        self._tell(f"starting replication from {other} to {server}")
         observation, leader = server.look(), other.look()
         if (
             not observed.can_resume(observation, leader)
@@ -276,7 +275,7 @@ class Handover:
         self._queues = contents.names(leader.link)
         contents.load_scripts(follower.link)
         questions = contents.questions(self._queues)
-        self._tell("writes wait")
+        self._tell("pausing writes")
         if not follows:
             self._await_departure(leader)
             self._await_departure(follower)  # Writes there would be overwritten by the copy.
@@ -306,7 +305,7 @@ class Handover:
         if old.look().release == new.look().release:
             return ()
         return comparison.suspects(
-            new.link, old.link, lambda keys: self._tell(f"{keys:,} keys are compared")
+            new.link, old.link, lambda keys: self._tell(f"comparing keys: {keys:,} checked")
         )
 
     def _await_departure(self, server: MovingServer) -> None:
@@ -324,7 +323,7 @@ class Handover:
             if same and observed.received(observation, sender) >= sender.written:
                 return
             if not same or time.monotonic() > deadline:
-                raise _not_synced(follower, leader, "the last writes did not arrive")
+                raise _not_synced(follower, leader, "the last writes were not replicated")
 
     def _close(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
@@ -354,7 +353,7 @@ class Handover:
             def tell(copied: int) -> None:
                 if changed_keys := foreign.lasting():
                     raise _used_already(server, closed, changed_keys)
-                self._tell(f"{copied:,} of {total:,} keys are copied")
+                self._tell(f"copying keys: {copied:,} of {total:,}")
 
             key_copy.copy_all(
                 closed.link,
@@ -431,9 +430,9 @@ def _current_note(server: MovingServer, **changes: Any) -> Note:
     if note is None:
         raise MigrateError(
             "migrate.unclear",
-            f"the note of the move is gone from {server}",
-            why="somebody has deleted or replaced the key sturdis:migrate",
-            do="run the same command again; it says what can be done",
+            f"the migration marker is missing from {server}",
+            why="the key sturdis:migrate was deleted or overwritten",
+            do="run the same command again to see your options",
         )
     return replace(note, **changes)
 
@@ -451,29 +450,30 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
         follower.close()
         raise MigrateError(
             "migrate.differs",
-            f"{follower} has dropped writes of {leader}",
-            why=f"{observation.product} does not understand them; its log names the commands",
-            do=f"clients stay where they were, and {leader} has everything; empty {follower} "
-            "(replicaof no one, flushall, function flush), then run the command again with --copy",
+            f"{follower} dropped writes from {leader}, so clients were not switched",
+            why=f"{observation.product} does not support these commands, which are listed in its "
+            f"log. {leader} still has all the data",
+            do=f"empty {follower} (REPLICAOF NO ONE, FLUSHALL, FUNCTION FLUSH), then run the "
+            "command again with --copy",
         )
 
 
 def _promoted(follower: MovingServer, leader: MovingServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
-        f"{follower} no longer replicates {leader}",
-        why="it was restarted, or promoted by somebody else, such as an operator",
-        do=f"clients stay where they were; empty {follower} (flushall), then run the command again "
-        "with --copy, which changes no role there",
+        f"{follower} stopped replicating from {leader}, so clients were not switched",
+        why="it was restarted, or something else promoted it, such as a Kubernetes operator",
+        do=f"empty {follower} (FLUSHALL), then run the command again with --copy, which does not "
+        "change that server's role",
     )
 
 
 def _different(old: MovingServer, new: MovingServer, why: str) -> MigrateError:
     return MigrateError(
         "migrate.differs",
-        f"{new} does not have the same jobs as {old}",
+        f"{new} does not have the same jobs as {old}, so clients were not switched",
         why=why,
-        do=f"clients stay where they were; {sturdis()} migrate --abort ends the move",
+        do="to cancel the migration, run the same command with --abort",
     )
 
 
@@ -481,10 +481,12 @@ def _used_already(server: MovingServer, closed: MovingServer, keys: int) -> Migr
     queues = PLAIN.sturdis("queues", str(server))
     return MigrateError(
         "migrate.clients",
-        f"clients already write to {server}, before all keys are copied",
-        why=f"they have changed {keys} of its keys, which the copy would overwrite",
-        do=f"stop them; {queues}    shows the jobs that they added; add these to {closed}, which "
-        f"accepts writes again, then empty {server} and run the same command again",
+        f"clients started writing to {server} before all keys were copied",
+        why=f"they changed {counted(keys, 'key')}, which the copy would overwrite",
+        do="stop these clients, and check which jobs they added:\n"
+        f"  {queues}\n"
+        f"Add those jobs to {closed}, which accepts writes again.\n"
+        f"Then empty {server} and run the same command again",
     )
 
 
@@ -492,39 +494,46 @@ def _sync_progress(follower: Observed, leader: Observed) -> str:
     """Describe the progress of a follower's full sync."""
     bytes_left = int(follower.info.get("master_sync_left_bytes", "-1"))
     if follower.info.get("master_sync_in_progress") == "1" and bytes_left > 0:
-        return f"the target receives data: {human_bytes(bytes_left)} left"
+        return f"transferring data: {human_bytes(bytes_left)} left"
     if follower.info.get("loading") == "1":
-        return f"the target loads data: {follower.info.get('loading_loaded_perc', '0')}%"
+        return f"loading the transferred data: {follower.info.get('loading_loaded_perc', '0')}%"
     replica = leader.replica(follower)
     if replica is None:
-        return "the target connects to the source"
-    return f"the source prepares its data ({replica.get('state', 'unknown')})"
+        return "waiting for the replica to connect"
+    return f"preparing the data for replication ({replica.get('state', 'unknown')})"
 
 
 def _not_synced(follower: MovingServer, leader: MovingServer, why: str) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
-        f"{follower} did not receive all data of {leader}",
+        f"{follower} did not receive all the data from {leader}, so clients were not switched",
         why=why,
-        do=f"clients stay where they were; read the log of {follower}, then run the same command "
-        f"again; {sturdis()} migrate --abort ends the move",
+        do=f"check the log of {follower}, then run the same command again. To cancel the "
+        "migration instead, add --abort",
     )
 
 
 def _too_many_syncs(follower: MovingServer, leader: MovingServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
-        f"{leader} has begun to send all data more than {ATTEMPTS} times, and never finished",
-        why=f"more is written meanwhile than it keeps for {follower}, or the network fails",
-        do="clients stay where they were; raise client-output-buffer-limit for replicas there, then"
-        f" run the same command again; {sturdis()} migrate --abort ends the move",
+        (
+            f"the full sync from {leader} restarted more than {ATTEMPTS} times without finishing, "
+            f"so clients were not switched"
+        ),
+        why=f"writes during the sync overflow the replication buffer for {follower}, or the "
+        "network is unreliable",
+        do=f"increase client-output-buffer-limit for replicas on {leader}, then run the same "
+        "command again. To cancel the migration instead, add --abort",
     )
 
 
 def _too_slow(leader: MovingServer) -> MigrateError:
     return MigrateError(
         "migrate.not_synced",
-        f"the other server did not catch up with {leader} within {HOLD_SECONDS:.0f}s",
-        why="writes would have had to wait for longer",
-        do="clients stay where they were; run the same command again when there is less load",
+        (
+            f"the replica did not catch up with {leader} within {HOLD_SECONDS:.0f}s, so clients "
+            f"were not switched"
+        ),
+        why="switching would have paused writes for too long",
+        do="run the same command again when the load is lower",
     )

@@ -57,7 +57,7 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
             idempotent += _count_idempotent(link, _of_type(kinds, "stream"))
         read += len(kinds)
         if read > QUIET_KEYS:
-            tell(f"the types of {read:,} keys are checked")
+            tell(f"checking key types: {read:,} keys so far")
     other_keys = (
         OtherKeys(kind, counts[kind], printable(examples[kind].decode(errors="replace")))
         for kind in sorted(counts.keys() - {*key_copy.FIRST, "none"})

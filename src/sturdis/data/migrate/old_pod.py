@@ -31,8 +31,8 @@ class OldServer:
         port = self.before.port(address.port)
         if port is None or not self.before.selector:
             raise self._not_found(
-                f"{self.service} leads to no pod at port {address.port}",
-                "it has no selector" if port else "it has no such port",
+                f"{self.service} does not point to any pod on port {address.port}",
+                "the Service has no selector" if port else "the Service does not define that port",
             )
         labels = self.before.selector if keeper is None else keeper["spec"]["selector"]
         pods = [
@@ -42,8 +42,8 @@ class OldServer:
             pods = [pod for pod in pods if self._is_master(pod, port, address)]
         if len(pods) != 1:
             raise self._not_found(
-                f"{self.service} leads to {len(pods) or 'no'} servers that accept writes",
-                "a move needs one, and not more",
+                f"{self.service} points to {len(pods) or 'no'} servers that accept writes",
+                "a migration needs exactly one writable server",
             )
         self.pod = pods[0]
         self.port = services.container_port(port, self.pod)
@@ -59,9 +59,9 @@ class OldServer:
         if keeper is not None and not owners.is_ours(keeper):
             raise ClusterError(
                 "cluster.foreign",
-                f"{self.keeper} exists already",
-                why="a move needs a Service of that name for the old server",
-                do="rename or remove it, and run the same command again",
+                f"{self.keeper} already exists",
+                why="the migration needs to create a Service with that name for the old server",
+                do="rename or delete that Service, then run the same command again",
             )
         return service, keeper
 
@@ -78,7 +78,12 @@ class OldServer:
         get = self._cluster.commands.kubectl(
             "get", "services,endpoints", namespace=self.service.namespace
         )
-        return ClusterError("cluster.not_found", what, why=why, do=f"{get}    shows what is there")
+        return ClusterError(
+            "cluster.not_found",
+            what,
+            why=why,
+            do=f"list the Services and their endpoints:\n  {get}",
+        )
 
 
 def ref_of_pod(pod: Manifest) -> Ref:

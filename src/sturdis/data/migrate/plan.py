@@ -28,12 +28,15 @@ from sturdis.model import formats
 from sturdis.model.commands import PLAIN
 from sturdis.text.invocation import sturdis
 
-AT_OLD, AT_NEW = "typed at the old server itself", "typed at the new server itself"
-"""Phrases in error advice that say on which server to run a Redis command.
+AT_OLD, AT_NEW = "directly on the old server", "directly on the new server"
+"""Phrases that end a line of advice, and say on which server to run a Redis command.
 
-On Kubernetes, `cluster.py` replaces them with a command that reaches that server's pod.
+On Kubernetes, `cluster.py` adds a command that reaches that server's pod.
 The old address is unsafe there: it may lead to the new server, with the only copy of new writes.
 """
+
+EMPTYING = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
+"""The commands that empty a server. They stay in prose, so that nobody pastes them by accident."""
 
 
 class Goal(Enum):
@@ -56,6 +59,11 @@ class Side(Enum):
     def other(self) -> "Side":
         """The other server."""
         return Side.TARGET if self is Side.SOURCE else Side.SOURCE
+
+    @property
+    def server(self) -> str:
+        """What messages call the server."""
+        return "old server" if self is Side.SOURCE else "new server"
 
 
 class Role(Enum):
@@ -217,7 +225,7 @@ def next_step(goal: Goal, seen: Pair) -> Step | None:
     """
     for side in Side:
         if seen.of(side).role is Role.FOREIGN:
-            raise _unclear(f"the {side.value} replicates a third server")
+            raise _unclear(f"the {side.server} is a replica of a third server")
         if seen.of(side).role is Role.FOLLOWER and seen.of(side.other).note is None:
             raise _replica_of_others(side)
     if seen.has_forgotten:
@@ -314,9 +322,11 @@ def _confirm(pair: Pair) -> Step | None:
     if not (pair.is_one_move and pair.writer is Side.TARGET and target.role is Role.PRIMARY):
         raise MigrateError(
             "migrate.not_moved",
-            "there is no finished move to confirm",
-            why="clients were not sent to the target yet, or were sent back",
-            do=f"{sturdis()} migrate --from ADDRESS --to ADDRESS    begins a move, or continues it",
+            "there is no completed migration to confirm",
+            why="clients have not been switched to the new server yet, or the migration was "
+            "rolled back",
+            do="start or resume the migration first:\n"
+            f"  {sturdis()} migrate --from ADDRESS --to ADDRESS",
         )
     if source.role is not Role.CLOSED:
         return Step(Act.CLOSE, Side.SOURCE)
@@ -327,19 +337,22 @@ def _confirmed(pair: Pair) -> MigrateError:
     to = "another server" if pair.source.note is None else pair.source.note.target
     return MigrateError(
         "migrate.unclear",
-        "the source refuses writes, and there is no move to continue",
-        why=f"it was moved to {to}, and that was confirmed",
-        do=f"{sturdis()} migrate --from NEW --to EMPTY    moves the jobs from where they are now",
+        "the old server is read-only, and there is no migration to resume",
+        why=f"its data was migrated to {to}, and that migration was confirmed",
+        do="to migrate again, start from the server that has the jobs now:\n"
+        f"  {sturdis()} migrate --from NEW --to EMPTY",
     )
 
 
 def _emptied() -> MigrateError:
     return MigrateError(
         "migrate.unclear",
-        "the old server refuses writes, and the new one is empty",
-        why="the new server has lost its data; the old one has what it had when clients left it",
-        do="bring the new server's data back; or, if jobs since then may be lost, let the old one "
-        f"accept writes: replicaof no one, {AT_OLD}",
+        "the old server is read-only, and the new server is empty",
+        why="the new server has lost its data. The old server only has the data from before the "
+        "switch",
+        do="restore the new server's data.\n"
+        "Or, if you can afford to lose the jobs added since the switch, make the old server "
+        f"writable by running REPLICAOF NO ONE {AT_OLD}",
     )
 
 
@@ -347,27 +360,35 @@ def _forgotten() -> MigrateError:
     return MigrateError(
         "migrate.unclear",
         "both servers accept writes, and it is not clear which one has the newest jobs",
-        why="the old server was emptied, or written to, since clients were sent to the new one",
-        do=f"{sturdis()} queues ADDRESS    shows the jobs of each; empty neither before you know",
+        why="the old server was emptied or written to after clients were switched to the new one",
+        do="do not empty either server until you know which one has the newest jobs. Check the "
+        "jobs on each:\n"
+        f"  {sturdis()} queues ADDRESS",
     )
 
 
 def _replica_of_others(side: Side) -> MigrateError:
     return MigrateError(
         "migrate.not_suited",
-        f"the {side.value} already replicates the {side.other.value}, and not for a move",
-        why="a move, or its end, would part them",
-        do="name another server with --to, an empty one; nothing was changed",
+        (
+            f"the {side.server} is already a replica of the {side.other.server}, so nothing was "
+            "changed"
+        ),
+        why="Sturdis did not set up this replication, and migrating or rolling back would break it",
+        do="pass a different, empty server to --to",
     )
 
 
 def _copied_in_part(note: Note) -> MigrateError:
     return MigrateError(
         "migrate.not_empty",
-        "the target has a part of the keys, from a copy that was interrupted",
-        why="the source cannot refuse writes: some of them may have changed or ended there since",
-        do=f"{note.command('--abort')}    ends this attempt; then empty the "
-        f"target (replicaof no one, flushall, function flush, {AT_NEW}), and begin again",
+        "the new server contains some of the keys from an interrupted copy",
+        why="the old server cannot be made read-only, so some of these keys may have changed or "
+        "been deleted there since",
+        do="cancel this attempt:\n"
+        f"  {note.command('--abort')}\n"
+        f"Then run {EMPTYING} {AT_NEW}\n"
+        "When it is empty, start the migration again",
     )
 
 
@@ -379,11 +400,11 @@ def _not_empty(pair: Pair, side: Side) -> MigrateError:
         return _forgotten()
     return MigrateError(
         "migrate.not_empty",
-        "the target is not empty",
-        why="a move would delete what it has" if old_note is None
-        else f"it has what a move from {old_note.source} to {old_note.target} left there",
-        do="name an empty server; or, if nothing on the target is needed, empty it yourself: "
-        f"replicaof no one, flushall, function flush, {AT_NEW}",
+        "the new server is not empty",
+        why="migrating would delete its data" if old_note is None
+        else f"it contains data left by a migration from {old_note.source} to {old_note.target}",
+        do="pass an empty server to --to.\n"
+        f"Or, if you do not need any of its data, empty it by running {EMPTYING} {AT_NEW}",
     )  # fmt: skip
 
 
@@ -397,27 +418,36 @@ def _not_replaced(pair: Pair) -> MigrateError:
     if note is not None and pair.source.can_replace:
         return MigrateError(
             "migrate.not_empty",
-            "the way back needs the old server to be empty",
-            why="it cannot replicate the new server, so keys must be copied; it has only what it "
-            "had when clients left it",
-            do=f"{note.command('--abort')} --copy    deletes that old copy, and copies all keys "
-            f"once clients are stopped; or {confirm}, then {move}, which deletes nothing",
+            "cannot roll back, because the old server is not empty",
+            why="it cannot replicate from the new server, so the keys must be copied. It only "
+            "contains the data from before the switch",
+            do="delete that outdated data and copy all keys back, once clients are stopped:\n"
+            f"  {note.command('--abort')} --copy\n"
+            "Or, to delete nothing, confirm this migration:\n"
+            f"  {confirm}\n"
+            "Then migrate to an empty server:\n"
+            f"  {move}",
         )
     return MigrateError(
         "migrate.not_empty",
-        "the way back needs the old server to be empty",
-        why="whether it was written to since clients left it is not known, or it lacks the memory "
-        "to load everything beside what it has",
-        do=f"{confirm}, then {move}    moves the jobs to an empty server of the old release, and "
-        "deletes nothing; or, if nothing on the old server is needed, empty it yourself (replicaof "
-        f"no one, flushall, function flush, {AT_OLD}), and run the same command again",
+        "cannot roll back, because the old server is not empty",
+        why="either it may have been written to since the switch, or it does not have enough "
+        "memory to load the new data next to its current data",
+        do="to delete nothing, confirm this migration:\n"
+        f"  {confirm}\n"
+        "Then migrate to an empty server that runs the old version:\n"
+        f"  {move}\n"
+        f"Or, if you do not need any data on the old server, empty it by running {EMPTYING} "
+        f"{AT_OLD}\n"
+        "When it is empty, run the same command again",
     )
 
 
 def _unclear(why: str) -> MigrateError:
     return MigrateError(
         "migrate.unclear",
-        "the two servers are in no state of a move",
+        "the two servers are in an unexpected state for a migration",
         why=why,
-        do="info replication    on both shows whom they follow; undo what others changed there",
+        do="run INFO REPLICATION on both servers to see their roles, and undo any changes that "
+        "were made outside of Sturdis",
     )

@@ -18,7 +18,7 @@ from sturdis.model.facts import Unseen
 from sturdis.model.providers import Provider
 from sturdis.model.servers import DATABASES
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import human_bytes, listed
+from sturdis.text.units import counted, human_bytes, listed
 
 ROOM = 1.1
 """Target memory required per byte used on the source, as other releases encode differently."""
@@ -156,9 +156,9 @@ def refuse_unsuited(survey: Survey) -> None:
     if objections := tuple(_objections(survey)):
         raise MigrateError(
             "migrate.not_suited",
-            "these servers do not suit a move; nothing was changed",
+            "cannot migrate between these servers, so nothing was changed",
             why="\n".join(why for why, _do in objections),
-            do="\n".join(do for _why, do in objections),
+            do=compatibility.combined_advice(do for _why, do in objections),
         )
 
 
@@ -166,34 +166,47 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
     """Yield each reason to refuse the migration, with a remedy."""
     source, target = survey.source, survey.target
     if source.is_cluster_node or target.is_cluster_node:
-        yield "a server in cluster mode cannot follow another", "name servers without cluster mode"
+        yield (
+            "a server in cluster mode cannot replicate from another server",
+            "use servers that are not in cluster mode",
+        )
     is_local = [server.place[0] in LOOPBACK for server in (source, target)]
     if is_local[0] != is_local[1] and not survey.copies:
         yield (
-            "one address is that of this machine, where the other server would look for itself",
-            "name both servers by addresses at which they reach each other",
+            "one address is a loopback address, so the other server would connect to itself",
+            "use addresses at which the two servers can reach each other",
         )
     for name in survey.watched:
         if survey.asked_to_copy if name == "source" else target.is_watched:
             continue  # its role stays, or its sentinels are suspended
-        by_sentinel = "name one of its sentinels with --to, so that they can be told of the move"
+        by_sentinel = "pass one of its Sentinels to --to, so that failovers can be suspended"
+        by_copy = "add --copy, which does not change the old server's role"
         yield (
-            f"a Sentinel watches the {name}: it would promote a replica when the roles change",
-            "add --copy, which leaves its role alone" if name == "source" else by_sentinel,
+            (
+                f"Sentinel monitors the {'old' if name == 'source' else 'new'} server, and would "
+                "promote a replica when its role changes"
+            ),
+            by_copy if name == "source" else by_sentinel,
         )
     if source.release.version < OLDEST_SOURCE:
-        yield f"{source.release} is too old for a move", "update it to Redis 6.2 first, where it is"
+        yield (
+            f"{source.release} is too old to migrate from",
+            "upgrade the old server in place to Redis 6.2 first",
+        )
     if target.release.too_old:
-        yield f"{target.release} is too old to move to", "name a target with Redis 7.0 or newer"
+        yield (
+            f"{target.release} is too old to migrate to",
+            "use a new server that runs Redis 7.0 or later",
+        )
     if survey.replicas[1] and not survey.replicas[0]:
         yield (
-            "all replicas of the target are down",
-            f"start them; {sturdis()} doctor shows what is wrong",
+            "all replicas of the new server are down",
+            f"start the replicas. To find out why they are down:\n  {sturdis()} doctor",
         )
     if not survey.copies and (shortfall := backlog.shortfall(source.info)):
         yield (
-            f"the source has too little free memory for a replica: {shortfall.why}",
-            f"on the source, {shortfall.fix}; or add --copy",
+            f"the old server does not have enough free memory for replication: {shortfall.why}",
+            f"add --copy, or on the old server, {shortfall.fix}",
         )
     yield from _lesser_target(survey)
     yield from compatibility.objections(survey.transfer)
@@ -205,24 +218,35 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
     policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
     if policy not in {"noeviction", ""}:
         yield (
-            f"the target would delete jobs when its memory is full: maxmemory-policy is {policy}",
+            (
+                "the new server would evict jobs when its memory is full (maxmemory-policy is "
+                f"{policy})"
+            ),
             provider.no_eviction
             if provider
-            else "set maxmemory-policy noeviction in the target's configuration",
+            else "set `maxmemory-policy noeviction` in the new server's configuration",
         )
     loses_aof = source.get("aof_enabled") == "1" and target.get("aof_enabled") != "1"
     can_have_aof = provider.persistence == "file" if provider else not servers.is_dragonfly(target)
     if loses_aof and can_have_aof:  # otherwise it is a warning
         yield (
-            "the target has no append-only file: a crash would lose jobs that the source keeps",
-            provider.durability if provider else "set appendonly yes in the target's configuration",
+            (
+                "the new server has no append-only file, so a crash would lose jobs that the old "
+                "server would keep"
+            ),
+            provider.durability
+            if provider
+            else "set `appendonly yes` in the new server's configuration",
         )
     yield from _saves_less(survey)
     room = limit or replies.number(target, "total_system_memory")
     if room and survey.used * ROOM > room:
         yield (
-            f"the source uses {human_bytes(survey.used)}, and the target has {human_bytes(room)}",
-            "give the target more memory",
+            (
+                f"the old server uses {human_bytes(survey.used)} of memory, and the new server has "
+                f"only {human_bytes(room)}"
+            ),
+            "give the new server more memory",
         )
 
 
@@ -232,8 +256,11 @@ def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
     has_file = [server.info.get("aof_enabled") == "1" for server in (survey.source, survey.target)]
     if before.get("save") and after.get("save") == "" and not any(has_file):
         yield (
-            "the source has snapshots, and the target keeps nothing: a restart would lose all jobs",
-            "set appendonly yes in the target's configuration",
+            (
+                "the old server saves snapshots, but the new server has no persistence, so a "
+                "restart would lose all jobs"
+            ),
+            "set `appendonly yes` in the new server's configuration",
         )
     policies = [settings.get("appendfsync", "") for settings in (before, after)]
     if all(has_file) and {*policies} <= {*APPEND_FSYNC}:
@@ -241,8 +268,11 @@ def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
         if target_safety < source_safety:
             wanted = policies[0]
             yield (
-                f"the source has appendfsync {wanted}: a power cut would lose more on the target",
-                f"set appendfsync {wanted} in the target's configuration",
+                (
+                    f"the old server uses appendfsync {wanted}, so a power failure would lose more "
+                    "data on the new server"
+                ),
+                f"set `appendfsync {wanted}` in the new server's configuration",
             )
 
 
@@ -251,21 +281,27 @@ def warnings(survey: Survey) -> Iterator[str]:
     limits = [replies.number(server.info, "maxmemory") for server in (survey.source, survey.target)]
     if 0 < limits[1] < limits[0]:
         source_limit, target_limit = map(human_bytes, limits)
-        yield f"the target may use {target_limit} of memory, and the source {source_limit}"
+        yield (
+            f"the new server has a lower memory limit ({target_limit}) than the old server "
+            f"({source_limit})"
+        )
     if replica_count := len(survey.source.replicas):
-        yield f"the source has {replica_count} replicas; they stay with it, and need a new master"
+        yield (
+            f"the old server has {counted(replica_count, 'replica')} that will not be migrated "
+            "and will need a new master"
+        )
     if survey.unknown_users:
         yield (
-            f"the target lacks {listed(survey.unknown_users, 5)}, who may log in to the source:"
-            " users are not moved; create them there before clients use it"
+            "ACL users are not migrated, and these are missing on the new server: "
+            f"{listed(survey.unknown_users, 5)}. Create them before clients connect to it"
         )
     yield from compatibility.warnings(survey.transfer)
     yield from _target_warnings(survey)
     has_functions = not (survey.source.release.too_old or servers.is_dragonfly(survey.source.info))
     if survey.copies and has_functions and isinstance(survey.libraries, Unseen):
         yield (
-            f"whether the source has functions cannot be seen: {survey.libraries.reason};"
-            " if it has some, they are not copied"
+            f"cannot check whether the old server has functions ({survey.libraries.reason}). If "
+            "it does, they will not be copied"
         )
     affected: dict[str, list[str]] = {}
     for snapshot in survey.queues:
@@ -273,37 +309,47 @@ def warnings(survey: Survey) -> Iterator[str]:
             text = f"with BullMQ {snapshot.release}, {defect.what} ({defect.reference})"
             affected.setdefault(text, []).append(str(snapshot.queue))
     for text, queues in affected.items():
-        yield f"{text}: restart the workers of {listed(queues, 3)} after the move"
+        yield f"{text}. Restart the workers for {listed(queues, 3)} after the migration"
     if not survey.source.info.get("config_file"):
         event = (
-            "its pod was replaced; --abort would then need an empty server"
+            "its pod is replaced. A rollback with --abort would then need an empty server"
             if survey.source.is_pod
-            else "a restart: do not start it again"
+            else "it restarts. Do not restart it after the migration"
         )
-        yield f"the source has no configuration file, and would accept writes again after {event}"
+        yield f"the old server has no configuration file, so it will accept writes again if {event}"
 
 
 def _target_warnings(survey: Survey) -> Iterator[str]:
     source, target = survey.source, survey.target
     if servers.is_dragonfly(target.info):
-        yield "Dragonfly has no append-only file: a crash loses all jobs since its last snapshot"
+        yield (
+            "Dragonfly has no append-only file, so a crash loses all jobs added since its last "
+            "snapshot"
+        )
         if not survey.copies:
-            yield "if an operator runs it, add --copy: the operator would end the replication"
+            yield (
+                "if a Kubernetes operator manages Dragonfly, add --copy, because the operator "
+                "would stop the replication"
+            )
     provider, has_aof = survey.provider, source.info.get("aof_enabled") == "1"
     if has_aof and provider and provider.persistence == "replicas":
         yield (
-            f"{provider.name} has no append-only file, so only a replica keeps jobs when a node "
-            f"fails; if there is none, {provider.durability}"
+            f"{provider.name} has no append-only file, so jobs survive a node failure only if "
+            f"there is a replica. If you have none, {provider.durability}"
         )
     up, known = survey.replicas
     if up < known:
-        yield f"{known - up} of the target's {known} replicas are down, and are not waited for"
+        yield (
+            f"{known - up} of the new server's {known} replicas "
+            f"{'is' if known - up == 1 else 'are'} down. The migration only waits for replicas "
+            "that are up"
+        )
     if survey.copies or target.is_watched or servers.is_dragonfly(target.info):
-        yield "the way back copies all keys, while clients are stopped"
+        yield "to roll back, you will have to stop your clients while all keys are copied"
     elif source.release.version[:2] < target.release.version[:2]:
         yield (
-            f"once clients use commands that {source.product} lacks, the way back copies all keys, "
-            "and is refused for data that it cannot hold"
+            f"once clients use commands that {source.product} does not support, a rollback has to "
+            "copy all keys. It is refused if that version cannot store the data"
         )
 
 
@@ -312,17 +358,20 @@ def connected(address: str, found: Sequence[Client]) -> MigrateError:
     if found[0].address == UNLISTED:
         return MigrateError(
             "migrate.clients",
-            f"{len(found)} clients still use {address}",
-            why="INFO counts them, and the server refuses CLIENT LIST",
-            do="stop them, and run the same command again. If only the provider's own are left, "
-            f"move the jobs with `{sturdis()} queues export` and `{sturdis()} queues restore`",
+            f"{counted(len(found), 'client is', 'clients are')} still connected to {address}",
+            why="INFO reports these connections, but the server does not allow CLIENT LIST to "
+            "identify them",
+            do="stop your clients, then run the same command again. If only your provider's "
+            f"connections remain, move the jobs with `{sturdis()} queues export` and "
+            f"`{sturdis()} queues restore`",
         )
     shown = listed([client.address for client in found], 5)
     return MigrateError(
         "migrate.clients",
-        f"{len(found)} clients still use {address}",
-        why=f"they are connected from {shown}; no client was disturbed, and the target goes on "
-        "replicating",
-        do=f"{PLAIN.sturdis('cli', '--target', address, 'client', 'list')}    shows them; stop "
-        "them, and run the same command again",
+        f"{counted(len(found), 'client is', 'clients are')} still connected to {address}",
+        why=f"the connections come from {shown}. No client was disconnected, and replication "
+        "continues",
+        do="find the remaining clients:\n"
+        f"  {PLAIN.sturdis('cli', '--target', address, 'client', 'list')}\n"
+        "Stop them, then run the same command again",
     )

@@ -22,16 +22,16 @@ def await_replicas(server: MovingServer, replicas: int, tell: Callable[[str], No
     """
     offset, since, pause = server.look().written, time.monotonic(), threading.Event()
     while (ready := (observation := server.look()).count_replicas_at(offset)) < replicas:
-        stage = f"{ready} of {replicas} replicas of {server} have all data"
+        stage = f"waiting for the replicas of {server}: {ready} of {replicas} in sync"
         tell(stage)
         if any(replica.get("state") != "online" for replica in observation.replicas):
             since = time.monotonic()  # the server's own repl-timeout limits a transfer
         if time.monotonic() - since > SILENT_SECONDS:
             raise MigrateError(
                 "migrate.not_synced",
-                f"the move is not complete: {stage}",
-                why="a failover could promote a replica that lacks jobs",
-                do="read the logs of the replicas, then run the same command again",
+                f"the migration is not complete: timed out {stage}",
+                why="a failover could promote a replica that is missing jobs",
+                do="check the replicas' logs, then run the same command again",
             )
         pause.wait(POLL_SECONDS)
 
@@ -49,6 +49,6 @@ def resume_failovers(new: MovingServer, old: MovingServer, tell: Callable[[str],
     new.remember_role()
     deadline, pause = time.monotonic() + SILENT_SECONDS, threading.Event()
     while group.would_fail_over() and time.monotonic() < deadline:
-        tell("the sentinels learn that the move has ended")
+        tell("waiting for the Sentinels to see the new master")
         pause.wait(SENTINEL_POLL_SECONDS)
     group.resume()

@@ -27,6 +27,7 @@ from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
+from sturdis.text.units import counted
 
 FORWARDING_SECONDS = 1.0
 """Interval between progress messages about the forwarded connections."""
@@ -173,9 +174,9 @@ def forward(
         while moved.done:
             connections = clients.connections
             tell(
-                f"{connections} connections to {old} are forwarded to {new}"
+                f"forwarding {counted(connections, 'connection')} from {old} to {new}"
                 if connections
-                else f"no client uses {old} now"
+                else f"no clients are connected to {old}"
             )
             clock.sleep(FORWARDING_SECONDS)
 
@@ -278,10 +279,10 @@ def _alone(place: Place) -> Iterator[None]:
     except RefusedError as error:
         raise TargetError(
             "target.not_allowed",
-            "one of the servers refused a command of the move",
+            "one of the servers rejected a command that the migration needs",
             why=str(error),
-            do="allow that user to run it, or give the server more memory; then run the same "
-            "command again, or add --abort",
+            do="give the Redis user permission to run it, or give the server more memory. Then "
+            "run the same command again, or add --abort to roll back",
         ) from error
 
 
@@ -301,8 +302,8 @@ def _old(target: ResolvedTarget, new: MovingServer) -> MovingServer:
             raise MigrateError(
                 "migrate.not_suited",
                 f"{old} and {new} are the same server",
-                why="both answer with the same run_id",
-                do="name an empty server with --to",
+                why="both report the same run_id",
+                do="pass a different, empty server to --to",
             )
     return MovingServer(target.address, observation.note.spare_port)
 
@@ -390,21 +391,21 @@ def _refuse_another_move(note: Note, old: str, new: str) -> None:
         MigrateError: `migrate.running`.
     """
     if note.target == old:
-        do = f"{note.command('--confirm')}    ends it; then run the same command again"
+        do = f"confirm that migration:\n  {note.command('--confirm')}\nThen run this command again"
         if note.source == new:
-            do = f"{note.command('--abort')}    takes it back"
+            do = f"to go back, roll back that migration:\n  {note.command('--abort')}"
         raise MigrateError(
             "migrate.running",
-            f"{old} is where the jobs of {note.source} were moved to",
-            why="the way back is open until that move is confirmed",
+            f"{old} is the new server in an unconfirmed migration from {note.source}",
+            why="that migration can still be rolled back until you confirm it",
             do=do,
         )
     if note.target != new:
         raise MigrateError(
             "migrate.running",
-            f"{old} is being moved to {note.target}, not to {new}",
-            why="a server can only be moved to one other at a time",
-            do=f"{note.command('--abort')}    takes that move back",
+            f"{old} is already being migrated to {note.target}, not to {new}",
+            why="a server can only be part of one migration at a time",
+            do=f"roll back that migration first:\n  {note.command('--abort')}",
         )
 
 

@@ -60,7 +60,10 @@ class SentinelGroup:
                 failures.append(error)
         if failures:
             first = failures[0]
-            first.do = "it may not fail over until you run the same command again, once it answers"
+            first.do = (
+                "run the same command again when this Sentinel responds. Until then, it may not "
+                "perform failovers"
+            )
             raise first
 
     def is_suspended(self) -> bool:
@@ -112,8 +115,8 @@ class SentinelGroup:
 def _uncontrolled(name: str, why: str) -> MigrateError:
     return MigrateError(
         "migrate.not_suited",
-        f"the sentinel {name} cannot be configured for the move",
+        f"cannot configure the Sentinel {name} for the migration",
         why=why,
-        do="run the same command again when it answers, as a user that may run SENTINEL SET; or "
-        "add --copy, which changes no role",
+        do="when the Sentinel responds, run the same command again as a user with permission to "
+        "run SENTINEL SET. Or add --copy, which does not change the server's role",
     )

@@ -195,9 +195,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
                 where = next(word for word in runs[0].split() if word.startswith("addr="))
                 raise MigrateError(
                     "migrate.running",
-                    f"another run is moving data to or from {self}",
+                    f"another migration to or from {self} is running",
                     why=f"it is connected from {where.removeprefix('addr=')}",
-                    do="wait for it, or end it with Ctrl-C; then run the same command again",
+                    do="wait for it to finish or stop it with Ctrl-C, then run the same command "
+                    "again",
                 )
             pause.wait(POLL_SECONDS)
 
@@ -218,9 +219,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         if self.settings(SERVES).get(SERVES) == "no":
             raise MigrateError(
                 "migrate.not_suited",
-                f"{self} would answer no reads once it is closed",
-                why=f"{SERVES} is no",
-                do=f"config set {SERVES} yes    there, until the move is confirmed",
+                f"{self} would reject reads once it is made read-only",
+                why=f"{SERVES} is set to no",
+                do=f"run `CONFIG SET {SERVES} yes` on that server, and keep the setting until "
+                "you confirm the migration",
             )
         if not replicates:
             return
@@ -271,7 +273,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             observation, leader
         )
         if not (observation.is_empty or follows):
-            raise self._got_data("to replicate another server")
+            raise self._got_data("replicating from another server")
         if self.sentinels is not None:
             self.sentinels.suspend()
         self.order("REPLICAOF", *leader.place)
@@ -298,7 +300,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             return
         if self.look().info.get("slave_read_only") != "1":
             self.order("REPLICAOF", "NO", "ONE")
-            raise self._refused("to refuse writes", "replica-read-only is no")
+            raise self._refused("to become read-only", "replica-read-only is set to no")
 
     def promote(self) -> None:
         """Accept writes from now on."""
@@ -326,7 +328,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             MigrateError: `migrate.not_empty`.
         """
         if not observed.can_replace(self.look(), other.look()):
-            raise self._got_data("to copy another server")
+            raise self._got_data("copying keys from another server")
         self.promote()
         self.order("FLUSHALL", "ASYNC")
         self.link.call("FUNCTION", "FLUSH")  # unknown to Redis 6.2
@@ -334,9 +336,9 @@ class MovingServer(AbstractContextManager["MovingServer"]):
     def _got_data(self, what: str) -> MigrateError:
         return MigrateError(
             "migrate.not_empty",
-            f"{self} got data just now",
-            why=f"{what} would delete it",
-            do="find out who writes to it; then run the same command again",
+            f"new data was just written to {self}",
+            why=f"{what} would delete that data",
+            do="find out which client is writing to it, then run the same command again",
         )
 
     def pause_and_cut_clients(self, seconds: float, grace: float) -> None:
@@ -417,10 +419,10 @@ class MovingServer(AbstractContextManager["MovingServer"]):
     def _refused(self, what: str, why: str) -> TargetError:
         return TargetError(
             "target.not_allowed",
-            f"{self} refuses {what}",
+            f"{self} refused {what}",
             why=why,
-            do="move with a user that may run it, redis://USER@HOST:PORT; or, if the server is"
-            " managed and nobody may, add --copy",
+            do="connect as a user with permission to run this command (redis://USER@HOST:PORT). "
+            "If this is a managed server that does not allow it at all, add --copy",
         )
 
 

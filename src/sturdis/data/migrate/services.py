@@ -53,9 +53,9 @@ def ref_of_host(host: str, namespace: str) -> Ref:
     if len(rest) > 1 and rest[1] != "svc":
         raise UsageError(
             "usage.address",
-            f"{host} is not the name of a Service",
-            why="with --context, --from is the address that clients in that cluster use",
-            do="--from redis://SERVICE.NAMESPACE:PORT",
+            f"{host} is not a Kubernetes Service name",
+            why="with --context, --from must be the address that clients in the cluster use",
+            do="pass the Service's address, as in --from redis://SERVICE.NAMESPACE:PORT",
         )
     return Ref(SERVICE, name, rest[0] if rest else namespace)
 
@@ -170,19 +170,26 @@ def refuse_unmovable(service: Manifest, ref: Ref, new: Ref) -> None:
     """
     why = ""
     if ref.namespace != new.namespace:
-        why = f"it is in namespace {ref.namespace}, and leads only to pods there"
+        why = (
+            f"the Service is in namespace {ref.namespace}, and can only select pods in that "
+            "namespace"
+        )
     elif not service["spec"].get("selector"):
-        why = "it has no selector: its endpoints are set by hand"
+        why = "the Service has no selector, so its endpoints are managed manually"
     elif service["spec"].get("clusterIP") == "None":
-        why = "it is headless: clients keep the address of the old pod for as long as DNS does"
+        why = (
+            "the Service is headless, so clients would use the old pod's address until their DNS "
+            "cache expires"
+        )
     elif owner := owners.controller(service):
-        why = f"it belongs to {owner}, which would revert that"
+        why = f"the Service is managed by {owner}, which would revert the change"
     if why:
         raise ClusterError(
             "cluster.foreign",
-            f"{ref} cannot lead clients to {new}",
+            f"cannot point {ref} to {new}",
             why=why,
-            do="leave out --forward, and give the clients the new address when migrate says so",
+            do="run the command without --forward, and give your clients the new address when "
+            "it asks you to stop them",
         )
 
 
@@ -203,19 +210,19 @@ def warnings(service: Manifest, ref: Ref, others: Sequence[str]) -> Iterator[str
     """
     if others:
         yield (
-            f"{listed(others, 3)} will go on leading to the old server, which refuses writes then: "
-            f"give the clients that use it the address {ref.name} before"
+            f"{listed(others, 3)} will keep pointing to the old server, which will be read-only. "
+            f"Before you migrate, switch the affected clients to {ref.name}"
         )
-    undone = f"would lead {ref} back, to a server that refuses writes"
+    undone = f"would point {ref} back to the read-only old server"
     if tool := owners.git_keeper(service, ()):
-        yield f"{tool} {undone}: switch its automatic sync off before"
+        yield f"{tool} {undone}. Turn off its automatic sync before you migrate"
     elif release := owners.helm_release(service):
         yield (
-            f"the next upgrade of the Helm release {release} {undone}, and uninstalling it removes "
-            "that Service: give clients the new address before either"
+            f"the next upgrade of the Helm release {release} {undone}, and uninstalling the "
+            "release deletes that Service. Give your clients the new address before you do either"
         )
     elif LAST_APPLIED in (service["metadata"].get("annotations") or {}):
         yield (
-            f"if its manifest is applied again, {ref} leads to no server: give clients the new "
-            "address before"
+            f"if you reapply the manifest of {ref}, it will not point to any server. Give your "
+            "clients the new address first"
         )

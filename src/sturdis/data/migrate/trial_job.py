@@ -65,10 +65,12 @@ def require_completed(link: Link, address: Address, survey: Survey) -> None:
     if isinstance(outcome, JobRun):
         if outcome.state == "completed" and outcome.returned == outcome.sent:
             return
-        outcome = Refused(f"the job is {outcome.state}, and returned {outcome.returned!r}")
+        outcome = Refused(
+            f"the test job is in state {outcome.state} and returned {outcome.returned!r}"
+        )
     raise MigrateError(
         "migrate.not_suited",
-        "a BullMQ job does not run on the target; nothing was changed",
+        "cannot run a BullMQ test job on the new server, so nothing was changed",
         why=outcome.reason,
         do=_remedy(outcome, survey, untagged),
     )
@@ -76,10 +78,16 @@ def require_completed(link: Link, address: Address, survey: Survey) -> None:
 
 def _remedy(outcome: Refused | Unseen, survey: Survey, untagged: Sequence[str]) -> str:
     if isinstance(outcome, Unseen):
-        return "allow that user BullMQ's commands and all keys, or name a target that has them"
+        return (
+            "give the Redis user access to BullMQ's commands and to all keys, or use a server "
+            "that supports these commands"
+        )
     if not (servers.is_dragonfly(survey.target.info) and "undeclared key" in outcome.reason):
-        return f"{sturdis()} verify --write, with the address of the target, shows what it lacks"
+        return f"find out what the new server is missing:\n  {sturdis()} verify --write ADDRESS"
     do = "start Dragonfly with --default_lua_flags=allow-undeclared-keys --proactor_threads=1"
     if untagged:
-        return f"{do}; --lock_on_hashtags is not enough for {listed(untagged, 3)}: no hash tag"
+        return (
+            f"{do}. Using --lock_on_hashtags is not enough, because these queues have no hash "
+            f"tag: {listed(untagged, 3)}"
+        )
     return f"{do}, or with --cluster_mode=emulated --lock_on_hashtags"

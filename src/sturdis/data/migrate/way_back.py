@@ -2,7 +2,7 @@
 
 from sturdis.data.migrate import compatibility, inventory
 from sturdis.data.migrate.compatibility import Transfer
-from sturdis.data.migrate.plan import AT_OLD, Pair, Role, Side
+from sturdis.data.migrate.plan import AT_OLD, EMPTYING, Pair, Role, Side
 from sturdis.data.migrate.server import MovingServer
 from sturdis.data.shared import functions
 from sturdis.errors import MigrateError
@@ -32,24 +32,27 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
         names=("new server", "old server"),
     )
     if objections := tuple(compatibility.objections(transfer)):
-        stay = f"or stay on the new server: {note.command('--confirm')}"
+        stay = (
+            f"or stay on the new server, and confirm the migration:\n  {note.command('--confirm')}"
+        )
         raise MigrateError(
             "migrate.not_suited",
-            "the old server cannot hold what the new one has now; nothing was changed",
+            "the old server cannot store the new server's current data, so nothing was changed",
             why="\n".join(why for why, _do in objections),
-            do="\n".join((*(do for _why, do in objections), stay)),
+            do=compatibility.combined_advice((*(do for _why, do in objections), stay)),
         )
     source = seen.source
     reloads = source.can_replace and (source.can_load or source.may_overwrite)
     if not (source.is_empty or reloads) and (unknown := writes_unknown_to(old, new)):
-        do = f"empty the old server (replicaof no one, flushall, function flush, {AT_OLD}), then "
+        do = f"copy all keys instead, once clients are stopped:\n  {note.command('--abort')} --copy"
+        if not source.can_replace:
+            do = f"empty the old server by running {EMPTYING} {AT_OLD}\nThen {do}"
         raise MigrateError(
             "migrate.not_suited",
-            "the old server would drop writes that it does not understand; nothing was changed",
-            why=f"clients have used {listed(unknown, 5)} since the move, which "
-            f"{receiver.product} lacks",
-            do=f"{'' if source.can_replace else do}{note.command('--abort')} --copy    copies "
-            "all keys instead, once clients are stopped",
+            "the old server would drop writes that it does not support, so nothing was changed",
+            why=f"since the migration, clients have used commands that {receiver.product} does "
+            f"not support: {listed(unknown, 5)}",
+            do=do,
         )
     return tuple(compatibility.warnings(transfer)) if transfer.copies else ()
 

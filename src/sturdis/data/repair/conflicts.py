@@ -65,15 +65,15 @@ def resolve(
         commands.append(_raise_counter(queue, max(numbers.given for numbers in id_numbers)))
         if beyond := max(numbers.beyond for numbers in id_numbers):
             undecided.append(
-                f"{key_name(queue.db, queue.base)}: the number {beyond} is named as an id; its "
-                f"counter is not raised above it, as from 10^14 on BullMQ gives one id twice"
+                f"{key_name(queue.db, queue.base)}: the ID counter is not raised above job ID "
+                f"{beyond}, because BullMQ generates duplicate IDs from 10^14 upward"
             )
     return Resolved(tuple(commands), tuple(undecided))
 
 
 def _raise_counter(queue: QueueJobs, highest: int) -> Resolution:
     new_counter = max(queue.counter, highest) + SPARE_IDS
-    why = f"new jobs get ids above {new_counter}, and above every id that was lost"
+    why = f"new jobs will get IDs above {new_counter}, so that no lost job's ID is reused"
     words = (b"INCRBY", queue.base + b":id", b"%d" % (new_counter - queue.counter))
     return Resolution(queue.db, words, why)
 
@@ -108,16 +108,16 @@ class _QueueResolver:
         """Yield the corrections for a job; `places` counts its entries in each state."""
         queue = self._queue
         if job_id not in queue.hashes:
-            yield from self._remove(job_id, places, None, "its hash is lost")
+            yield from self._remove(job_id, places, None, "its hash was lost")
             return
         if job_id in queue.without_data and (pending := places.keys() & PENDING):
             pending_places = {part: places[part] for part in pending}
-            yield from self._remove(job_id, pending_places, None, "its data is lost")
-            self.undecided.append(f"{self._job_name(job_id)}: its data is lost")
+            yield from self._remove(job_id, pending_places, None, "its data was lost")
+            self.undecided.append(f"{self._job_name(job_id)}: the job's data was lost")
             places = {part: count for part, count in places.items() if part not in pending}
         last_seen = self._last_seen.get(Job(queue.db, queue.base, job_id))
         if last_seen is not None and last_seen.state == REMOVED:
-            yield from self._remove(job_id, places, None, "it was removed")
+            yield from self._remove(job_id, places, None, "it had been removed")
         elif last_seen is not None and last_seen.state in PENDING and places.keys() & FINISHED:
             yield from self._keep_finished(job_id, places, last_seen)
         elif last_seen is not None and places and not _is_in_state(last_seen.state, places):
@@ -128,8 +128,12 @@ class _QueueResolver:
                 if last_seen and last_seen.state in places
                 else next(state for state in LATEST if state in places)
             )
-            why = "its last surviving write" if last_seen else "the later of its states"
-            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}: {why}")
+            why = (
+                "according to its last surviving write"
+                if last_seen
+                else "which is the later of its states"
+            )
+            yield from self._remove(job_id, places, kept, f"it stays in {kept.decode()}, {why}")
 
     def _keep_finished(
         self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
@@ -137,20 +141,20 @@ class _QueueResolver:
         """Leave a finished job finished: the later write may be stale or duplicated."""
         kept = next(state for state in LATEST if state in places)
         yield from self._remove(
-            job_id, places, kept, f"it stays in {kept.decode()}: it has finished"
+            job_id, places, kept, f"it stays in {kept.decode()}, because it has finished"
         )
         self.undecided.append(
-            f"{self._job_name(job_id)}: it stays in {kept.decode()}, though a later write puts it "
-            f"into {last_seen.state.decode()}; if it was retried, retry it again"
+            f"{self._job_name(job_id)}: the job stays in {kept.decode()}, although a later write "
+            f"moves it to {last_seen.state.decode()}. If you had retried it, retry it again"
         )
 
     def _move(
         self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
         """Remove a job from its current states, and add it to its last seen state."""
-        why = "its last surviving write"
+        why = "according to its last surviving write"
         yield from self._remove(
-            job_id, places, None, f"it goes into {last_seen.state.decode()}: {why}"
+            job_id, places, None, f"it moves to {last_seen.state.decode()}, {why}"
         )
         yield self._add(job_id, last_seen, why)
 
@@ -159,7 +163,7 @@ class _QueueResolver:
         words = (
             (b"LPUSH", key, job_id) if state.state in LISTS else (b"ZADD", key, state.score, job_id)
         )
-        reason = self._reason(job_id, f"it goes into {state.state.decode()}: {why}")
+        reason = self._reason(job_id, f"it moves to {state.state.decode()}, {why}")
         return Resolution(self._queue.db, words, reason)
 
     def _remove(
@@ -186,10 +190,14 @@ class _QueueResolver:
         state = last_seen or queue.by_hash.get(job_id)
         if job_id in queue.without_data:
             self.undecided.append(
-                f"{self._job_name(job_id)}: its hash remains, but its data is lost"
+                f"{self._job_name(job_id)}: the job's hash still exists, but its data was lost"
             )
         elif state is not None:
-            why = "its last surviving write" if last_seen else "inferred from its hash"
+            why = (
+                "according to its last surviving write"
+                if last_seen
+                else "according to the fields in its hash"
+            )
             yield self._add(job_id, state, why)
 
     def _job_name(self, job_id: bytes) -> str:

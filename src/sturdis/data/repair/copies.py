@@ -37,8 +37,8 @@ def copy_place_taken(keep: Path) -> DataError:
     return DataError(
         "data.not_empty",
         f"{keep} already exists",
-        why="the backup needs a folder of its own",
-        do=f"{sturdis()} repair DIR --keep BACKUP, with a path that does not exist",
+        why="the backup needs its own directory",
+        do=f"pass a path that does not exist yet:\n  {sturdis()} repair DIR --keep BACKUP",
     )
 
 
@@ -52,9 +52,11 @@ def require_disk_room(place: Path, wanted: int) -> None:
     if free < wanted:
         raise DataError(
             "data.no_room",
-            f"{place} has too little space for the backup and the new files",
-            why=f"{units.human_bytes(wanted)} are needed, {units.human_bytes(free)} are free",
-            do=f"make room, or {sturdis()} repair DIR --keep BACKUP, on another disk",
+            f"not enough disk space in {place} for the backup and the repaired files",
+            why=f"the repair needs {units.human_bytes(wanted)}, but only "
+            f"{units.human_bytes(free)} is free",
+            do="free some disk space, or put the backup on another disk:\n"
+            f"  {sturdis()} repair DIR --keep BACKUP",
         )
 
 
@@ -62,9 +64,10 @@ def copy_differs(path: Path) -> DataError:
     """Return the error that a copy differs from its source."""
     return DataError(
         "data.changed",
-        f"{path} differs from its source",
-        why="its checksum changed when read back: a failing disk, or a concurrent write",
-        do=f"{sturdis()} repair DIR --keep BACKUP, on another disk",
+        f"{path} does not match the original file",
+        why="its checksum was different when it was read back. The disk may be failing, or "
+        "another process wrote to the file",
+        do=f"put the backup on another disk:\n  {sturdis()} repair DIR --keep BACKUP",
     )
 
 
@@ -110,7 +113,9 @@ def make_copy(
     """
     partial = keep.with_name(f"{keep.name}.partial")
     refusing = data_folder.refusing(
-        keep.parent, what="the folder {} cannot be written", do="name another place: --keep BACKUP"
+        keep.parent,
+        what="cannot write to the directory {}",
+        do="choose a different location for the backup with --keep",
     )
     with refusing:
         if os.path.lexists(keep):

@@ -151,7 +151,7 @@ def find(text: bytes | None, present: Collection[StoredFile]) -> tuple[FileSet, 
         # the manifest is trusted on which increments the base contains
         listed = replace(listed, rank=listed.rank._replace(omitted=0))
         readings.append(listed)
-        problem = f"{guard.MANIFEST} does not fit the files: {_manifest_doubt(listed)}"
+        problem = f"{guard.MANIFEST} does not match the files: {_manifest_doubt(listed)}"
     possible_bases: list[ManifestEntry | None] = [*bases] or [None]
     for base in possible_bases:
         for reading in _by_names(base, increments, files, problem):
@@ -172,12 +172,12 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
     try:
         manifest = manifests.parse(text)
     except ManifestError as error:
-        return f"{guard.MANIFEST} cannot be read: {error}"
+        return f"{guard.MANIFEST} is invalid: {error}"
     for entry in manifest.entries:
         if entry_problem := _entry_problem(entry, files):
             return f"{guard.MANIFEST} is damaged: {entry_problem}"
     if not manifest.increments:
-        return f"{guard.MANIFEST} names no increment"
+        return f"{guard.MANIFEST} does not list any incremental file"
     if all(entry.name in files for entry in manifest.loaded):
         may_be_first = manifest.base is None
         facts = {
@@ -188,7 +188,7 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
             for name, file in files.items()
         }
         if problem := consistency.find_problem(manifest, facts):
-            return f"{guard.MANIFEST} does not fit the files: {problem}"
+            return f"{guard.MANIFEST} does not match the files: {problem}"
     return manifest
 
 
@@ -197,11 +197,14 @@ def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
     name = to_text(entry.name)
     implied = _entry_of(name)
     if implied is None:
-        return "" if entry.name in files else f"it names {name}, which no server writes"
+        return "" if entry.name in files else f"it lists {name}, which is not a valid AOF file name"
     if implied.sequence != entry.sequence:
-        return f"{name} has the number {entry.sequence} in it"
+        return f"it lists {name} with the sequence number {entry.sequence}"
     if entry.kind not in (FileKind.HISTORY, implied.kind):
-        return f"{name} is no {'base' if entry.kind is FileKind.BASE else 'increment'} by its name"
+        return (
+            f"it lists {name} as {'a base' if entry.kind is FileKind.BASE else 'an incremental'} "
+            "file, which contradicts its name"
+        )
     return ""
 
 
@@ -219,7 +222,7 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     return FileSet(
         None if base_lost else base,
         tuple(present),
-        f"missing: {', '.join(names)}" if names else "",
+        f"missing files: {', '.join(names)}" if names else "",
         base_lost,
         gaps - {b""},
     )
@@ -229,8 +232,8 @@ def _manifest_doubt(listed: FileSet) -> str:
     """Return why the manifest may list the wrong files."""
     if listed.problem:
         return listed.problem
-    condition = "missing" if listed.base_lost else "damaged, and older files are intact"
-    return f"the base that it names is {condition}"
+    condition = "missing" if listed.base_lost else "damaged, but older files are intact"
+    return f"the base file that it lists is {condition}"
 
 
 def _by_names(
@@ -254,9 +257,11 @@ def _by_names(
         doubtful_end += 1
     doubtful = increments[first_kept:doubtful_end]
     skipped = ", ".join(to_text(entry.name) for entry in increments[:first_kept])
-    description = f"{problem}; left out, as the base is newer: {skipped}" if skipped else problem
+    description = (
+        f"{problem} (skipping {skipped}, because the base file is newer)" if skipped else problem
+    )
     notes = tuple(
-        f"{to_text(entry.name)}: kept, although the base may already contain it"
+        f"{to_text(entry.name)} is kept, although the base file may already contain its writes"
         for entry in doubtful
     )
     yield _file_set(base, increments[first_kept:], description, notes)

@@ -44,9 +44,9 @@ def require_folder(path: Path) -> FolderSurvey:
     if not path.is_dir():
         raise DataError(
             "data.no_folder",
-            f"{path} is {'a file' if path.exists() else 'missing'}",
-            why="repair needs the data folder, which contains appendonlydir/",
-            do=f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
+            f"{path} {'is not a directory' if path.exists() else 'does not exist'}",
+            why="repair needs the data directory, which contains appendonlydir/",
+            do=f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
         )
     if data_folder.is_group(path):
         raise _sentinel_folder(path)
@@ -63,10 +63,12 @@ def _sentinel_folder(path: Path) -> DataError:
     inspect = PLAIN.sturdis("doctor", "--data", str(path))
     return DataError(
         "data.no_aof",
-        f"{path} is the data folder of a Sentinel deployment",
+        f"{path} is the data directory of a Sentinel deployment",
         why="each of its servers has its own append-only file, in server-1, server-2 and server-3",
-        do=f"{inspect}    shows what each server holds\n"
-        f"{PLAIN.sturdis('repair', str(path / 'server-N'))}    repairs one of them",
+        do="check the data of each server:\n"
+        f"  {inspect}\n"
+        "Then repair one server at a time:\n"
+        f"  {PLAIN.sturdis('repair', str(path / 'server-N'))}",
     )
 
 
@@ -76,10 +78,11 @@ def no_append_only_file(path: Path) -> DataError:
     is_aof_folder = path.name == guard.FOLDER
     return DataError(
         "data.no_aof",
-        f"{path} holds no append-only file of Redis or Valkey",
-        why=f"there is no {guard.FOLDER}/ with a base or an increment in it; found {shown}",
-        do=PLAIN.sturdis("repair", str(path.parent)) if is_aof_folder
-        else f"{sturdis()} repair DIR, with the folder that the server's `dir` names",
+        f"no Redis or Valkey append-only file found in {path}",
+        why=f"it has no {guard.FOLDER}/ with a base or incremental file. It contains {shown}",
+        do=f"pass the parent directory:\n  {PLAIN.sturdis('repair', str(path.parent))}"
+        if is_aof_folder
+        else f"pass the directory from the server's `dir` setting:\n  {sturdis()} repair DIR",
     )  # fmt: skip
 
 
@@ -96,7 +99,7 @@ def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
     if but is None:
         for name in (data_folder.UP_LOCK, data_folder.LOCK):
             if data_folder.is_held(path / name):
-                raise folder_in_use(path, f"another process holds {path / name}")
+                raise folder_in_use(path, f"another process has locked {path / name}")
     user = _find_process_using(path.resolve(), but or os.getpid())
     if user is not None:
         raise folder_in_use(path, f"process {user[0]} has {user[1]} open")
@@ -125,8 +128,9 @@ def folder_in_use(path: Path, why: str) -> DataError:
         "data.locked",
         f"{path} is in use",
         why=why,
-        do="stop its server (in Kubernetes: scale the StatefulSet to 0), then "
-        + PLAIN.sturdis("repair", str(path)),
+        do="stop the server that uses it (on Kubernetes, scale the StatefulSet to 0), then try "
+        "again:\n"
+        "  " + PLAIN.sturdis("repair", str(path)),
     )
 
 
@@ -139,16 +143,18 @@ def unreadable(path: Path) -> Iterator[None]:
         where = error.filename if isinstance(error.filename, str) else str(path)
         raise DataError(
             "data.not_readable",
-            f"the folder {path} cannot be read",
+            f"cannot read the directory {path}",
             why=f"{error.strerror}: {where}",
-            do=f"{sturdis()} repair DIR, as a user who may read its files",
+            do="run the command again as a user with permission to read these files",
         ) from error
 
 
 @contextlib.contextmanager
-def unwritable(path: Path, do: str = "free some space, or check its permissions") -> Iterator[None]:
+def unwritable(
+    path: Path, do: str = "free some disk space, or check the directory's permissions"
+) -> Iterator[None]:
     """Convert an OSError inside the block into `data.not_writable`."""
-    with data_folder.refusing(path, what="the folder {} cannot be written", do=do):
+    with data_folder.refusing(path, what="cannot write to the directory {}", do=do):
         yield
 
 
@@ -156,10 +162,11 @@ def folder_read_only(path: Path) -> DataError:
     """Return the error that the folder may not be changed."""
     return DataError(
         "data.not_writable",
-        f"the folder {path} cannot be written",
+        f"cannot write to the directory {path}",
         why="it is read-only, or belongs to another user",
-        do=f"{sturdis()} repair DIR --dry-run shows the plan; check its permissions, or repair a "
-        "copy",
+        do="check its permissions, or repair a copy. To see the plan without changing "
+        "anything:\n"
+        f"  {sturdis()} repair DIR --dry-run",
     )
 
 
@@ -167,9 +174,10 @@ def files_changed(path: Path) -> DataError:
     """Return the error that the files changed after the plan was made."""
     return DataError(
         "data.changed",
-        f"{path} has changed since the plan was made",
-        why="a file's size or time differs: a server may have run on it meanwhile",
-        do=f"{PLAIN.sturdis('repair', str(path))}    makes a new plan",
+        f"{path} changed after the repair was planned",
+        why="a file's size or modification time is different. A server may have used the "
+        "directory in the meantime",
+        do=f"run the repair again to get a new plan:\n  {PLAIN.sturdis('repair', str(path))}",
     )
 
 
@@ -247,7 +255,12 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         with unreadable(self.path), rights.of_owner(self.path):
             text = self.manifest()
             if text is None:
-                do = f"on a copy: {{}}, {sturdis()} repair, and give the manifest its name back"
+                do = (
+                    "make a copy of the directory, and rename the manifest in that copy:\n"
+                    f"  {{}}\n"
+                    f"Then run `{sturdis()} repair` on the copy, and change the manifest's name "
+                    "back"
+                )
                 guard.refuse_other_name(str(self.parts), names_in(self.parts), do)
             marker = self.marker()
             leftovers = _superseded(marker, text) if marker else set()
@@ -348,7 +361,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 try:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 except BlockingIOError as error:
-                    raise folder_in_use(self.path, f"{name} is held") from error
+                    raise folder_in_use(self.path, f"another process has locked {name}") from error
             locks = (self.path / data_folder.UP_LOCK, self.path / data_folder.LOCK)
             copies.give_to_owner(self.path, *locks)
             self._require_unchanged()
@@ -440,7 +453,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
                 with self._open_source(source) as content, rights.of_owner(self.path):
                     copies.copy_verified(content, self.file(name))
                     copies.give_to_owner(self.path, self.file(name))
-                tell(CopyProgress("writing", number + 1, len(new), "files"))
+                tell(CopyProgress("writing the new files", number + 1, len(new), "files"))
             with rights.of_owner(self.path):
                 self._commit_manifest(manifest)
         self.settle()

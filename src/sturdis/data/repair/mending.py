@@ -346,7 +346,7 @@ class _Writer:
     def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
         """Yield the edits to a unit, as start, end and replacement."""
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
-            self._note(unit, 0, "its database is not known: SELECT was lost")
+            self._note(unit, 0, "its database is unknown, because the SELECT command was lost")
             yield unit.start, unit.end, _last_select(unit)
             return
         self.units += 1
@@ -374,7 +374,11 @@ class _Writer:
         if is_queue and job_states.is_blind(words):
             replacement = job_states.explicit(words, commands)
             if replacement is None:
-                self._note(unit, number, "which job it popped depends on lost data")
+                self._note(
+                    unit,
+                    number,
+                    "the job that it popped cannot be determined without the lost data",
+                )
                 return ()
             self._mender.mending.explicit += 1
             return replacement

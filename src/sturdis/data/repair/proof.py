@@ -178,7 +178,7 @@ class Planner:
             name = files.base.name
             if name not in self._snapshots:
                 if not self._contents.verdicts[name].intact:
-                    self._report_step("salvaging the base")
+                    self._report_step("recovering data from the base file")
                 self._snapshots[name] = snapshots.examine(
                     self._contents.texts[name], self._contents.verdicts[name]
                 )
@@ -202,7 +202,10 @@ class Planner:
         if draft.may_be_read_over and (rewritten := self._plan_rewrite(draft)):
             return rewritten
         scratch, survey = self._load_draft(draft)
-        conflicts = [*(f"in two states: {job}" for job in survey.doubled()), *survey.taken()]
+        conflicts = [
+            *(f"a job is in two states: {job}" for job in survey.doubled()),
+            *survey.taken(),
+        ]
         signs = (*conflicts, *self._refused)
         if not draft.is_whole:
             return self._resolve_and_prove(draft, scratch, survey, signs)
@@ -211,7 +214,7 @@ class Planner:
 
     def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
         """Plan to let a server load and rewrite the files as they are; None if that loses data."""
-        self._report_step("loading the files as they are")
+        self._report_step("loading the unmodified files")
         files = draft.parts.files
         scratch = self._scratch_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
         rewritten = self._rewrite(draft, scratch)
@@ -256,7 +259,7 @@ class Planner:
         self, draft: Draft, survey: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan | None:
         """Plan a repair of damage with valid syntax, such as duplicated writes; else None."""
-        self._report_step("reading each command")
+        self._report_step("checking each command")
         deep = self._draft(draft.parts.files, deep=True)
         if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):
             return None
@@ -286,7 +289,7 @@ class Planner:
         return self._proven_plan(draft, scratch, (before, after), _Outcome(resolved, losses, signs))
 
     def _load_draft(self, draft: Draft) -> tuple[ScratchFolder, QueueSurvey]:
-        self._report_step("loading what is kept")
+        self._report_step("loading the recovered data")
         scratch = self._scratch_folder(draft.manifest, draft.contents)
         try:
             with scratch.loaded() as server:
@@ -295,7 +298,7 @@ class Planner:
         except EndedError as error:
             scratch.remove()
             if (unread := self._newer_part(draft)) and _UNKNOWN_COMMAND not in str(error):
-                why = f"{unread}, and {self._scratch.server} does not load it"
+                why = f"{unread}, and {self._scratch.server} cannot load it"
                 raise guard.newer_base(str(self._folder.path), why) from error
             raise self._load_error(str(error)) from error
 
@@ -381,13 +384,19 @@ class Planner:
         if not missing and not rerun:
             return
         counted = readable.by_queue(missing, survey)
-        differences = [f"{count} keys of {name}" for name, count in counted.items()]
+        differences = [
+            f"{count:,} {'key' if count == 1 else 'keys'} of {name}"
+            for name, count in counted.items()
+        ]
         shown = ", ".join([*differences, *(f"{job} would run again" for job in rerun)][:3])
         raise DataError(
             "data.not_proven",
-            f"a repair of {self._folder.path} would not keep all that can be read",
-            why=f"the files say otherwise about {shown}",
-            do="please report this; the folder is unchanged",
+            (
+                f"repairing {self._folder.path} would not preserve all readable data, so nothing "
+                f"was changed"
+            ),
+            why=f"the result differs from the original files: {shown}",
+            do="please report this as a bug",
         )
 
     def _proven_plan(
@@ -438,15 +447,18 @@ class Planner:
         self._progress(CopyProgress(doing, 0, 0))
 
     def _load_error(self, why: str) -> DataError:
-        why = _last_log_line(why) or "it exited without a message"
+        why = _last_log_line(why) or "the server exited without an error message"
         if _UNKNOWN_COMMAND in why:
-            why += "; it may have been written by a newer server, or by a module"
+            why += ". The file may have been written by a newer server or by a module"
         return DataError(
             "data.not_proven",
-            f"{self._scratch.server} does not load what would be kept of {self._folder.path}",
+            (
+                f"{self._scratch.server} cannot load the data recovered from {self._folder.path}, "
+                f"so nothing was changed"
+            ),
             why=why,
-            do=f"{sturdis()} repair DIR --server PATH, with the release that wrote the folder, and "
-            "with its modules; the folder is unchanged",
+            do="use the server version that wrote the data, with the same modules:\n"
+            f"  {sturdis()} repair DIR --server PATH",
         )
 
 

@@ -132,8 +132,8 @@ _MULTI_REMAINS = re.compile(rb"\*1\r\n|\$5\r\n(?i:MULT)|(?i:ULTI)\r\n")
 class GapKind(Enum):
     """The kind of damage in a gap."""
 
-    TORN = "the beginning of a command"
-    OPEN = "a transaction without its EXEC"
+    TORN = "an incomplete command"
+    OPEN = "a transaction without EXEC"
     NULS = "zero bytes"
     CORRUPT = "corrupt bytes"
     DUPLICATE = "duplicated bytes"

@@ -103,7 +103,7 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         ServerError: There is none, or not the one asked for.
         DataError: `data.newer_server`.
     """
-    advice = f"{sturdis()} repair DIR --server PATH, with the release that wrote it"
+    advice = f"use the server version that wrote the data:\n  {sturdis()} repair DIR --server PATH"
     offers = binaries.offers(requested, contents.record, data, or_compatible=True)
     if requested is None and contents.record is None:
         offers = (
@@ -125,11 +125,12 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
         raise ServerError(
             error.code,
             error.what,
-            why=error.why + (f"; the base is {contents.format}" if contents.format else ""),
+            why=error.why
+            + (f". The base file's format is {contents.format}" if contents.format else ""),
             do=advice,
         ) from error
     try:
-        servers.refuse_unreadable_base(server, contents.format, "the folder")
+        servers.refuse_unreadable_base(server, contents.format, "the directory")
     except DataError as error:
         raise DataError(error.code, error.what, why=error.why, do=advice) from error
     return server

@@ -23,12 +23,12 @@ from sturdis.model.rdb.salvage import Loss, Salvage
 class BaseState(Enum):
     """The condition of the base file."""
 
-    NONE = "there is none, and none is missing"
+    NONE = "not present, and not needed"
     WHOLE = "whole"
-    MENDED = "its commands are repaired"
-    CORRECTED = "corrected with its checksum"
-    SALVAGED = "damaged; the records around the damage are kept"
-    DAMAGED = "damaged, and left out: no record can be read"
+    MENDED = "damaged, but its commands can be repaired"
+    CORRECTED = "damaged, but can be corrected using its checksum"
+    SALVAGED = "damaged, but the records around the damage can be recovered"
+    DAMAGED = "damaged and will be dropped, because no record is readable"
     LOST = "lost"
 
     @property
@@ -85,7 +85,7 @@ def verify(text: bytes) -> Verdict:
     """Verify an RDB. Commands after its end are a problem, even if the checksum matches."""
     verdict = checksum.verify(text)
     if checksum.hides_commands(text, verdict):
-        return replace(verdict, problem="commands follow the end of the RDB")
+        return replace(verdict, problem="there are commands after the end of the RDB data")
     return verdict
 
 
@@ -128,7 +128,7 @@ def settled(
     written = {database: keys for database, keys in evidence.written.items() if database in seen}
     salvaged = salvage.placed(text, snapshot.found, replace(evidence, written=written))
     left_out = (
-        Loss(run.start, run.end, run.database, (), "its database is not known")
+        Loss(run.start, run.end, run.database, (), "its database is unknown")
         for stretch in salvaged.unplaced
         for run in stretch.runs
     )

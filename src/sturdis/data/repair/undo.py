@@ -93,9 +93,10 @@ def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
             return copy / guard.FOLDER
     raise DataError(
         "data.no_copy",
-        f"the backup from the repair of {folder.path} is missing",
-        why=f"{backup} is missing: it was moved or removed",
-        do=f"put it back there, then {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
+        f"cannot find the backup from the repair of {folder.path}",
+        why=f"{backup} was moved or deleted",
+        do="move the backup back to that path, then try again:\n"
+        f"  {PLAIN.sturdis('repair', '--undo', str(folder.path))}",
     )
 
 
@@ -114,7 +115,8 @@ def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
     move = shell_command("mv", str(folder.path), f"{folder.path}.repaired")
     raise DataError(
         "data.changed",
-        f"{existing} differs from the file before the repair",
-        why="a server has given a new file the name of an old one",
-        do=f"{move} && {copy}",
+        f"{existing} is not the same file as before the repair",
+        why="a server has created a new file with the same name as an old one",
+        do="move the repaired directory aside, and copy the backup into its place:\n"
+        f"  {move} && {copy}",
     )

@@ -115,7 +115,7 @@ def written(*words: bytes) -> bytes:
 def _match_line(kind: re.Pattern[bytes], text: bytes, at: int) -> re.Match[bytes]:
     match = kind.match(text, at)
     if match is None:
-        raise ValueError(f"byte {at} begins no command: the part is not whole")
+        raise ValueError(f"expected a command at byte {at}, but the data is damaged")
     return match
 
 

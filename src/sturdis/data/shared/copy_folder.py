@@ -196,9 +196,9 @@ class CopyFolder:
         if user_files - {UNFINISHED}:
             raise DataError(
                 "data.not_empty",
-                f"{self._path} exists and is no empty folder",
-                why="a copy is never mixed with other files",
-                do=f"{self._again}, with a folder that is empty or not there",
+                f"{self._path} already exists and is not an empty directory",
+                why="the copy must not be mixed with other files",
+                do=f"use an empty or new directory:\n  {self._again}",
             )
 
     def _acquire(self, lock: int) -> None:
@@ -207,25 +207,26 @@ class CopyFolder:
         except OSError as error:
             raise DataError(
                 "data.locked",
-                f"another copy to {self._path} is under way",
-                why=f"another process holds {self.work}",
-                do="wait for it, or copy to another folder",
+                f"another copy to {self._path} is in progress",
+                why=f"another process has locked {self.work}",
+                do="wait for it to finish, or copy to a different directory",
             ) from error
 
     def _foreign_owner(self) -> DataError:
         return DataError(
             "data.not_writable",
             f"{self._path} belongs to another user",
-            why=f"user {self._path.stat().st_uid} could read every job in the copy",
-            do=f"{self._again}, with a folder of your own or one that is not there",
+            why=f"the user with ID {self._path.stat().st_uid} would be able to read every job in "
+            "the copy",
+            do=f"use a directory that you own, or a new one:\n  {self._again}",
         )
 
     def writing(self) -> AbstractContextManager[None]:
         """Raise `data.not_writable` if the folder cannot be written in the block."""
         return data_folder.refusing(
             self._path,
-            what="the copy {} cannot be made",
-            do=f"make room, or name another folder: {self._again}",
+            what="cannot write the copy to {}",
+            do=f"free some disk space, or use a different directory:\n  {self._again}",
         )
 
 

@@ -59,7 +59,8 @@ def refuse_unloadable(source: Link, target: Link) -> None:
         if refused:
             raise MigrateError(
                 "migrate.not_suited",
-                f"the target cannot load the functions of the library {name.decode()}",
+                f"the new server cannot load the function library {name.decode()}",
                 why=refused,
-                do="change that library, or function delete    on the source if nobody calls it",
+                do="fix the library, or delete it on the old server with FUNCTION DELETE if it "
+                "is unused",
             )

@@ -300,7 +300,7 @@ class QueueSurvey:
             next_id = b"%d" % (queue.counter + 1)
             if next_id in queue.hashes:
                 job = key_name(queue.db, queue.base + b":" + next_id)
-                yield f"the next new job would overwrite {job}"
+                yield f"the next job to be added would overwrite {job}"
 
 
 def key_name(db: int, key: bytes) -> str:

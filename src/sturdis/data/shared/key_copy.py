@@ -289,7 +289,8 @@ def _unknown(key: bytes, kind: str) -> MigrateError:
     name = printable(key.decode(errors="replace"))
     return MigrateError(
         "migrate.not_suited",
-        f"{name} cannot be copied: it is a {kind}",
-        why="the new server cannot replicate the old one, so keys are copied by their type",
-        do="clients stay where they were; name a server of the old one's release",
+        f"cannot copy the key {name} of type {kind}, so clients were not switched",
+        why="the new server cannot replicate from the old one, and this type cannot be copied "
+        "key by key",
+        do="migrate to a server that runs the same version as the old one",
     )

@@ -312,9 +312,10 @@ class ScratchServer:
             error = next((result for result in results if isinstance(result, ErrorReply)), None)
             if error:
                 raise DataError(
-                    "data.not_proven", "the server refuses a command of the repair",
+                    "data.not_proven",
+                    "the temporary Redis server rejected one of the repair's commands",
                     why=error.text,
-                    do=f"{sturdis()} repair DIR --server PATH, with another release",
+                    do=f"try a different server version:\n  {sturdis()} repair DIR --server PATH",
                 )  # fmt: skip
         return self._folder.last.stat().st_size
 
@@ -343,7 +344,9 @@ def _reporting_disk_errors(path: Path) -> Iterator[None]:
     except OSError as error:
         raise DataError(
             "data.no_room",
-            f"the result cannot be tested in {path}",
+            f"cannot test the result in {path}",
             why=error.strerror or str(error),
-            do=f"TMPDIR=OTHER {sturdis()} repair DIR, with room for the append-only file twice",
+            do="use a temporary directory with free space for twice the size of the append-only "
+            "file:\n"
+            f"  TMPDIR=OTHER {sturdis()} repair DIR",
         ) from error

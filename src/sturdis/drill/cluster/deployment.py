@@ -104,7 +104,7 @@ class BrokenDeployment:
         except (OSError, subprocess.TimeoutExpired) as error:
             raise _failed(argv, str(error)) from error
         if result.returncode:
-            why = result.stderr.strip() or f"it ended with status {result.returncode}"
+            why = result.stderr.strip() or f"it exited with code {result.returncode}"
             raise _failed(argv, why)
 
     def run_undoable(self, command: Command, counterpart: Command, server: NodeServer) -> int:
@@ -133,9 +133,9 @@ class BrokenDeployment:
         describe = self.cluster.commands.kubectl("describe", "pod", ref.name)
         raise DrillError(
             "drill.not_served",
-            f"{ref} did not serve within {seconds:.0f}s",
-            why="a new pod, or a new server in it, has to be Ready after the fault",
-            do=f"{describe}    says what it waits for",
+            f"{ref} was not ready within {seconds:.0f}s",
+            why="the replacement pod or restarted server must become ready after the fault",
+            do=f"find out what the pod is waiting for:\n  {describe}",
         )
 
 
@@ -144,7 +144,7 @@ def _failed(words: Command, why: str) -> DrillError:
         "drill.hook_failed",
         f"the hook {words[0]} failed",
         why=why,
-        do=f"run it by hand: {shell_command(*words)}",
+        do=f"run the hook manually to debug it:\n  {shell_command(*words)}",
     )
 
 
@@ -164,11 +164,11 @@ def refuse_unmarked(cluster: Cluster, ref: Ref) -> None:
     except ClusterError as error:
         if error.code != "cluster.forbidden":
             raise
-        raise _not_marked(cluster, ref, f"{error.what}: its labels cannot be read") from error
+        raise _not_marked(cluster, ref, f"cannot read its labels: {error.what}") from error
     labels = ((manifest or {}).get("metadata") or {}).get("labels") or {}
     if labels.get(LABEL) != ALLOWED:
-        label = f"{LABEL}={labels[LABEL]}" if LABEL in labels else f"no label {LABEL}"
-        raise _not_marked(cluster, ref, f"it has {label}, and its data may be lost")
+        label = f"{LABEL}={labels[LABEL]}" if LABEL in labels else f"no {LABEL} label"
+        raise _not_marked(cluster, ref, f"it has {label}, and a drill can destroy its data")
 
 
 def _not_marked(cluster: Cluster, ref: Ref, why: str) -> DrillError:
@@ -178,5 +178,5 @@ def _not_marked(cluster: Cluster, ref: Ref, why: str) -> DrillError:
         "drill.not_marked",
         f"{kind} {ref.name} of {cluster.name} is not marked for drills",
         why=why,
-        do=f"{label}    if its jobs may be lost",
+        do=f"if you can afford to lose its jobs, mark it for drills:\n  {label}",
     )

@@ -189,9 +189,10 @@ class NodeCrashed(ClusterFault):
             return ()
         raise DrillError(
             "drill.hook_failed",
-            "the hook `node-crash` succeeded, and the node is still on",
-            why=f"node {server.node} still reports",
-            do="docs/drills.md#in-a-cluster describes what each hook has to do",
+            "the `node-crash` hook succeeded, but the node is still running",
+            why=f"node {server.node} is still sending heartbeats",
+            do="make the hook power off the node. See docs/drills.md#in-a-cluster for what each "
+            "hook must do",
         )
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:

@@ -98,7 +98,7 @@ def abilities(hooks: Hooks) -> Abilities:
     """Map each action that drills need to why `hooks` cannot perform it; "" if it is possible."""
 
     def why(command: Command, key: str) -> str:
-        return "" if command else f"no command `{key}` for it in the file of --hooks"
+        return "" if command else f"requires a `{key}` command in the --hooks file"
 
     return {
         Ability.DELETE_POD: "",
@@ -117,7 +117,7 @@ def parse_hooks(text: str, path: str) -> Hooks:
         DrillError: `drill.invalid`, with what is wrong.
         FormatError: `format.newer`.
     """
-    parsed, unreadable = document.read(text, "file of hooks", source=path)
+    parsed, unreadable = document.read(text, "hooks file", source=path)
     if unreadable:
         raise _invalid(path, "\n".join(map(str, unreadable)))
     try:
@@ -136,17 +136,23 @@ def _problems(hooks: Hooks) -> Iterator[str]:
     for breaks, undoes in PAIRS:
         if bool(commands[breaks]) != bool(commands[undoes]):
             given, missing = (breaks, undoes) if commands[breaks] else (undoes, breaks)
-            yield f"`{given}` needs `{missing}`"
+            yield f"`{given}` requires `{missing}`"
     for key, command in commands.items():
         for place in (name for word in command for name in BRACED.findall(word)):
             if place not in PLACES:
-                yield f"`{key}` names {{{place}}}; there are {', '.join(PLACES)}"
+                yield (
+                    f"`{key}` uses the unknown placeholder {{{place}}} (available: "
+                    f"{', '.join(PLACES)})"
+                )
 
 
 def _unquoted_words(text: Text) -> str:
     """Return a line for each word of a command that YAML does not read as text, such as -9."""
     commands = text.plain.items() if isinstance(text.plain, dict) else ()
-    what = "word {} of `{}` is not text for YAML, as -9, off and {{node}} are not: quote it"
+    what = (
+        "argument {} of `{}` must be quoted, because YAML does not read values such as -9, off "
+        "or {{node}} as strings"
+    )
     return "\n".join(
         str(Problem(text.line((key, index)), what.format(index + 1, key)))
         for key, command in commands
@@ -167,7 +173,7 @@ def _invalid(path: str, why: str) -> DrillError:
         "drill.invalid",
         f"the hooks in {path} are invalid",
         why=why,
-        do="docs/drills.md#in-a-cluster shows the file",
+        do="correct the file. See docs/drills.md#in-a-cluster for an example",
     )
 
 
@@ -181,8 +187,8 @@ def read(path: Path | None) -> Hooks:
     """
     if path is None:
         return NONE
-    do = "name a YAML file in UTF-8; docs/drills.md#in-a-cluster shows one"
-    hooks = parse_hooks(scenario_files.read_yaml(path, "file of hooks", do=do), str(path))
+    do = "pass a UTF-8 YAML file. See docs/drills.md#in-a-cluster for an example"
+    hooks = parse_hooks(scenario_files.read_yaml(path, "hooks file", do=do), str(path))
     folder = path.resolve().parent
     commands = {name: _resolved(getattr(hooks, name), folder) for name in COMMANDS}
     return msgspec.structs.replace(hooks, **commands)

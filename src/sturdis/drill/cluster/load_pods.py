@@ -227,7 +227,7 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         result = streams.run_program(self._cluster, pod, CONTAINER, command, seconds=ANSWER_SECONDS)
         if result.status:
             why = result.err.decode(errors="replace").strip().splitlines()[-1:]
-            raise self._failure(f"{command[0]} ended with status {result.status}", *why)
+            raise self._failure(f"{command[0]} exited with code {result.status}", *why)
         return result.out
 
     def connects(self, host: str, port: int, seconds: float) -> bool:
@@ -312,16 +312,17 @@ class LoadPods(AbstractContextManager["LoadPods"]):
                     break
             if not is_ready(last):
                 why = cluster_target.reason(last.get("status") or {})
-                raise self._failure(f"{ref} with image {self._images[writer]} did not run", why)
+                raise self._failure(f"{ref} with image {self._images[writer]} did not start", why)
 
     def _failure(self, *why: str) -> DrillError:
         commands = self._cluster.commands
         events = commands.kubectl("get", "events", namespace=self._spec.namespace)
         return DrillError(
             "drill.load_failed",
-            "no load could be made in the cluster",
+            "cannot generate load in the cluster",
             why=": ".join(why),
-            do=f"{events}    may say more; the image must contain BullMQ",
+            do="make sure that the image contains BullMQ, and check the events for details:\n"
+            f"  {events}",
         )
 
 

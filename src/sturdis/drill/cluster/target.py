@@ -133,7 +133,8 @@ class ClusterDrillTarget:
         missing = scenarios.missing_abilities(scenario.needs, cluster_hooks.abilities(self.hooks))
         if scenario.load is not None and not self._images():
             missing.append(
-                "no image for pods of load: tools.image in the spec, or the file of --hooks"
+                "no image for the load generator pods (set tools.image in the config file, or an "
+                "image in the --hooks file)"
             )
         if not missing:
             try:
@@ -225,7 +226,7 @@ def _unfit(scenario: Scenario) -> str:
     """Return why the fault cannot be injected in any cluster; empty if it can."""
     fault = scenario.fault
     if isinstance(fault, Kill) and fault.moment is not Moment.ANY:
-        return f"kill at the moment {fault.moment.value}: {scenarios.NEVER}"
+        return f"kill during {fault.moment.value}: {scenarios.NEVER}"
     return "" if type(fault) in FAULTS else f"{fault.__struct_config__.tag}: {scenarios.NEVER}"
 
 

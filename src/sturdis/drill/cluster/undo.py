@@ -63,9 +63,9 @@ def wait_until_back(cluster: Cluster, node: str, seconds: float) -> None:
             return
     raise ClusterError(
         "cluster.node",
-        f"node {node} is not back after {seconds:.0f}s",
-        why="it does not report that it is Ready",
-        do=f"turn it on, then: {sturdis()} drill undo",
+        f"node {node} did not come back within {seconds:.0f}s",
+        why="the node has not reported that it is ready",
+        do=f"power on the node, then finish the cleanup:\n  {sturdis()} drill undo",
     )
 
 
@@ -82,9 +82,9 @@ def _config_set(cluster: Cluster, step: steps.SetPodConfiguration) -> None:
     if isinstance(reply, ErrorReply):
         raise TargetError(
             "target.refused",
-            f"{step.pod} did not take {step.name} {step.value}",
+            f"cannot set {step.name} to {step.value} on {step.pod}",
             why=reply.text,
-            do=f"set it by hand: CONFIG SET {step.name} {step.value}",
+            do=f"set it manually with `CONFIG SET {step.name} {step.value}`",
         )
 
 
@@ -111,9 +111,9 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         if self._last is None:
             raise DrillError(
                 "drill.not_served",
-                "the server did not serve as the drill needs",
-                why="it did not answer INFO before it was killed",
-                do=f"{sturdis()} doctor    shows what is wrong with it",
+                "the server was not available for the drill",
+                why="it did not respond to INFO before it was killed",
+                do=f"check the server for problems:\n  {sturdis()} doctor",
             )
         return self
 
@@ -130,9 +130,10 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         if not self._dead.wait(seconds) or self._last is None:
             raise DrillError(
                 "drill.hook_failed",
-                "the hook `kill` succeeded, and the server still runs",
-                why=f"it still answers after {seconds:.0f}s",
-                do="have it kill process 1 of {container-id} with SIGKILL, on {node}",
+                "the `kill` hook succeeded, but the server is still running",
+                why=f"it still responds after {seconds:.0f}s",
+                do="make the hook send SIGKILL to process 1 of container {container-id} on node "
+                "{node}",
             )
         return self._last
 

@@ -41,7 +41,7 @@ class Deployed:
         hidden = ["env", f"XDG_STATE_HOME={workshop.folder}"]
         self._up = workshop.start([*hidden, *RUN_MODULE, "sturdis", "up", *words, *free], "up")
         log = workshop.folder / "up/process.log"
-        require(lambda: b'"ready"' in log.read_bytes(), WITHIN, "sturdis up")
+        require(lambda: b'"ready"' in log.read_bytes(), WITHIN, "the local server to start")
         parts = files.read_value(self.data / layout.RECORD, Parts)
         assert parts is not None  # noqa: S101  written before the servers started
         password = (self.data / layout.PASSWORD).read_text().strip()

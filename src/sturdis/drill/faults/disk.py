@@ -84,7 +84,7 @@ class ShimFault(RigFault):
             DrillError: `drill.lacking`.
         """
         if self.rig.shim is None:
-            raise lacking("the preloaded library", "the rig was planned without it")
+            raise lacking("the LD_PRELOAD library", "the drill's server was set up without it")
         return self.rig.shim
 
     def longest_fsync(self) -> float:
@@ -243,7 +243,7 @@ class FailedFsyncFault(ShimFault):
         if not self.refuses_writes():
             return "toggle"
         why = f"rewrite: {rewrite or 'done'}; toggle: {toggle or 'done'}"
-        raise not_served(why, "writes were still refused after a failed fsync")
+        raise not_served(why, "the server still rejected writes after a failed fsync")
 
 
 class SmallDiskFault(RigFault):

@@ -145,10 +145,10 @@ class FailoverFault(RigFault):
         served = Served(CLOCK.now(), number, pid)
         present = jobs_in(self.deployed.call(master, "EVAL", JOBS, 0).encode())
         missing = tuple(sorted(set(failed.unwritten).difference(present)))
-        require(lambda: not journal.started(failed.pid), seconds, "the former master to end")
+        require(lambda: not journal.started(failed.pid), seconds, "the former master to exit")
         if self._step is not None:
             self.rig.journal.undone(self._step)
-        require(self.deployed.is_whole, seconds, "the former master to have all data")
+        require(self.deployed.is_whole, seconds, "the former master to resync")
         self.counts["failovers"] += 1
         return structs.replace(failed, unwritten=missing, files_read=True), served
 

@@ -169,7 +169,7 @@ class Firewall:
             ["nft", "-f", "-"], input=rules, capture_output=True, text=True, check=False
         )
         if result.returncode:
-            raise lacking("rules that drop packets", result.stderr.strip())
+            raise lacking("firewall rules to drop packets", result.stderr.strip())
 
     def dropped(self) -> int:
         """Return the number of packets that were dropped."""
@@ -187,11 +187,11 @@ class Firewall:
 def firewall_missing() -> str:
     """Return why no packets can be dropped here; empty: they can."""
     if os.geteuid() != 0:
-        return "rules of nftables need root"
+        return "nftables rules require root"
     if shutil.which("nft") is None:
-        return "no nft on PATH (Debian: apt install nftables)"
+        return "nft is not on the PATH (on Debian: apt install nftables)"
     result = subprocess.run(["nft", "list", "tables"], capture_output=True, text=True, check=False)
-    return "" if result.returncode == 0 else f"nft is refused: {result.stderr.strip()}"
+    return "" if result.returncode == 0 else f"nft failed: {result.stderr.strip()}"
 
 
 class Answer(Enum):
@@ -255,8 +255,8 @@ class ClientStormFault(RigFault):
         if self._clients is not None:
             self._clients.close()
         if not wait_for(self._accepts, min(seconds, SERVED_WITHIN)):
-            what = "the server accepts no client after the storm"
-            raise not_served(f"not within {SERVED_WITHIN:g}s", what)
+            what = "the server does not accept connections after the connection storm"
+            raise not_served(f"timed out after {SERVED_WITHIN:g}s", what)
         self.counts["rejected_connections"] = int(self.rig.info().get("rejected_connections", "0"))
         return super().undo(number, seconds)
 

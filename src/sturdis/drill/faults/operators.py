@@ -43,7 +43,7 @@ def _replica(workshop: Workshop, name: str, master: BareServer, port: int = 0) -
     """Start a replica, and return when it has all data."""
     replicaof = ("--replicaof", f"{ports.LOOPBACK} {master.port}")
     replica = _server(workshop, name, *replicaof, port=port)
-    require(lambda: _follows(replica), WITHIN, "a replica with all data")
+    require(lambda: _follows(replica), WITHIN, "a replica to sync")
     return replica
 
 
@@ -55,7 +55,9 @@ def _fill(master: Address, replicas: int) -> None:
     """Write the keys, and return when that many replicas have them."""
     with Link(master) as link:  # WAIT covers only the writes of its own connection
         link.call("EVAL", WRITE, 0, KEYS)
-        require(lambda: link.call("WAIT", replicas, 100) == replicas, WITHIN, "replicated keys")
+        require(
+            lambda: link.call("WAIT", replicas, 100) == replicas, WITHIN, "the keys to replicate"
+        )
 
 
 def no_master(workshop: Workshop) -> int:
@@ -86,7 +88,11 @@ def forgetful_sentinels(workshop: Workshop) -> int:
         _replica(workshop, name, master)
     _fill(master.address, replicas=2)
     first = [_sentinel(workshop, f"s{number}", master.port) for number in range(3)]
-    require(lambda: _sees(first[0], replicas=2, others=2), WITHIN, "sentinels that know all")
+    require(
+        lambda: _sees(first[0], replicas=2, others=2),
+        WITHIN,
+        "the Sentinels to discover all servers",
+    )
     master.kill()
     for sentinel in first:
         sentinel.kill()
@@ -106,7 +112,7 @@ def _sentinel(workshop: Workshop, name: str, master: int, port: int = 0) -> Bare
         "sentinel down-after-milliseconds mymaster 1000\n"
     )
     sentinel = BareServer(workshop, name, str(conf), "--sentinel", port=port)
-    require(sentinel.answers, WITHIN, "a sentinel")
+    require(sentinel.answers, WITHIN, "a Sentinel to start")
     return sentinel
 
 
@@ -135,7 +141,7 @@ def flushed_cluster(workshop: Workshop) -> int:
     for number, server in enumerate(servers):
         last = min((number + 1) * share, 16384) - 1
         server.call("CLUSTER", "ADDSLOTSRANGE", number * share, last)
-    require(lambda: all(map(_is_cluster_ok, servers)), WITHIN, "a cluster that serves")
+    require(lambda: all(map(_is_cluster_ok, servers)), WITHIN, "the cluster to be ready")
     for number in range(KEYS):
         key = f"key:{number}"
         servers[slot_of(key) // share].call("SET", key, number)
@@ -171,7 +177,7 @@ def early_replica(workshop: Workshop) -> int:
     master = _server(workshop, "a", "--repl-diskless-sync-delay", "30")
     master.call("EVAL", WRITE, 0, KEYS)
     replica = _server(workshop, "b", "--replicaof", f"{ports.LOOPBACK} {master.port}")
-    require(lambda: _ready_by_its_rule(replica), WITHIN, "a replica that seems ready")
+    require(lambda: _ready_by_its_rule(replica), WITHIN, "a replica to appear ready")
     master.stop()
     replica.call("REPLICAOF", "NO", "ONE")
     return _replica(workshop, "a", replica).keys()
@@ -191,13 +197,13 @@ def reused_address(workshop: Workshop) -> int:
     replica = _replica(workshop, "b", master)
     master.kill()
     _replica(workshop, "stranger", other, port=master.port)
-    require(lambda: replica.call("GET", "of") is not None, WITHIN, "data of the other deployment")
+    require(lambda: replica.call("GET", "of") is not None, WITHIN, "data from the other deployment")
     return replica.keys() - 1
 
 
 def _keys(deployed: Deployed) -> int:
     """Return how many keys the master has, as soon as there is one that takes writes."""
-    require(lambda: _takes_writes(deployed), WITHIN, "a master that takes writes", every=0.1)
+    require(lambda: _takes_writes(deployed), WITHIN, "a master to accept writes", every=0.1)
     return int(deployed.call(deployed.master(), "DBSIZE"))
 
 
@@ -250,13 +256,13 @@ def lose_address(deployed: Deployed) -> None:
     """Kill the master, and start a replica of another deployment at its address."""
     master, other_password = deployed.servers[0], "of another"
     other = BareServer(deployed.workshop, "other", password=other_password)
-    require(other.answers, WITHIN, "another deployment")
+    require(other.answers, WITHIN, "the other deployment to start")
     deployed.kill(master)
     replicaof = ("--replicaof", f"{ports.LOOPBACK} {other.port}")
     stranger = BareServer(
         deployed.workshop, "stranger", *replicaof, port=master.port, password=other_password
     )
-    require(stranger.answers, WITHIN, "a stranger at the master's address")
+    require(stranger.answers, WITHIN, "another server to start at the master's address")
 
 
 Ours = Callable[[Deployed], None]

@@ -122,7 +122,7 @@ def is_same_rewritten(rig: Rig, number: int) -> bool:
             require(lambda: not _has_expiring_keys(copy), EXPIRED_WITHIN, "locks to expire")
             before = copy.call("DEBUG", "DIGEST")
             if why := copy.as_healed().rewrite():
-                raise not_served(why, "a copy of the drill's data was not rewritten")
+                raise not_served(why, "cannot rewrite a copy of the drill's append-only file")
             copy.end_all()
             copy.start()
             return isinstance(before, bytes) and before == copy.call("DEBUG", "DIGEST")

@@ -162,7 +162,7 @@ class RigFault:
             shutil.rmtree(files)
             shutil.move(copy / guard.FOLDER, files)  # the data may be on a disk of its own
         except subprocess.TimeoutExpired as error:
-            raise _not_repaired(copy, f"the repair did not end within {seconds:g}s") from error
+            raise _not_repaired(copy, f"the repair did not finish within {seconds:g}s") from error
         except OSError as error:
             raise _not_repaired(copy, str(error)) from error
         if self.rig.shim is not None:
@@ -197,18 +197,19 @@ def _repair(folder: Path, server: str, seconds: float) -> None:
     if result.returncode:
         raise DrillError(
             "drill.not_served",
-            "the damaged data could not be repaired",
+            "cannot repair the damaged data",
             why=" ".join(result.stderr.split())[-300:],
-            do=PLAIN.sturdis("repair", str(folder), "--dry-run"),
+            do="run the repair manually to see the details:\n  "
+            + PLAIN.sturdis("repair", str(folder), "--dry-run"),
         )
 
 
 def _not_repaired(copy: Path, why: str) -> DrillError:
     return DrillError(
         "drill.lacking",
-        "the damaged data could not be repaired here",
+        "cannot repair the damaged data on this machine",
         why=why,
-        do=f"run the drill on a machine that is less busy, or has more room than {copy}",
+        do=f"run the drill on a machine with less load, or with more free disk space for {copy}",
     )
 
 
@@ -221,7 +222,7 @@ def require(
         DrillError: `drill.not_served`: it did not within `seconds`.
     """
     if not wait_for(condition, seconds, every=every):
-        raise not_served(f"it did not happen within {seconds:g}s", f"the drill waited for {what}")
+        raise not_served(f"it did not happen within {seconds:g}s", f"timed out waiting for {what}")
 
 
 def jobs_written(rig: Rig) -> set[str]:

@@ -195,7 +195,7 @@ class TrialServer:
         if not decided or self._has_ended():
             words = " ".join(self.log.read_text(errors="replace").split())
             raise not_served(
-                words[-LOG_CHARACTERS:], "a server on a copy of the data did not serve"
+                words[-LOG_CHARACTERS:], "a server failed to start on a copy of the data"
             )
 
     def _serves(self) -> bool:

@@ -51,9 +51,10 @@ class VersionFault(RigFault):
         if not suitable:
             raise DrillError(
                 "drill.lacking",
-                f"there is no server on this machine that {self.wanted} {self.old}",
-                why=f"looked at: {', '.join(sorted(set(map(str, known)))) or 'none'}",
-                do="copy the drill's file, and add `to: PATH` of such a server to its fault",
+                f"no server found on this machine that {self.wanted} {self.old}",
+                why=f"servers checked: {', '.join(sorted(set(map(str, known)))) or 'none'}",
+                do="copy the drill's YAML file, and add `to: PATH` to its fault, with the path "
+                "of a suitable server binary",
             )
         self.other = max(
             suitable, key=lambda server: (server.product == self.old.product, server.version)
@@ -78,7 +79,7 @@ class ServerUpgradeFault(VersionFault):
 
     options: fault_options.ServerUpgrade
     figures_from_zero = ("moved", "not_loaded", "unmet")
-    wanted = "reads all data of"
+    wanted = "can read all data written by"
 
     def suits(self, other: Server) -> bool:
         """Return whether `other` is a different release that can load the current server's data."""
@@ -126,7 +127,7 @@ class ServerDowngradeFault(VersionFault):
 
     options: fault_options.ServerDowngrade
     figures_from_zero = ("turned_away", "untold", "changed_files", "unmet")
-    wanted = "does not read all data of"
+    wanted = "cannot read all data written by"
 
     def suits(self, other: Server) -> bool:
         """Return whether `other` is unable to load the current server's data."""
@@ -187,11 +188,11 @@ def up(server: str, data: Path) -> str:
             timeout=UP_ENDS_WITHIN,
         )  # fmt: skip
     except subprocess.TimeoutExpired as error:
-        what = f"sturdis up neither served nor refused {data}"
-        raise not_served(f"not within {UP_ENDS_WITHIN:g}s", what) from error
+        what = f"`sturdis up` neither started nor reported an error for {data}"
+        raise not_served(f"timed out after {UP_ENDS_WITHIN:g}s", what) from error
     if code := ERROR.search(result.stderr):
         return code[1]
-    return f"status {result.returncode}" if result.returncode else ""
+    return f"exit code {result.returncode}" if result.returncode else ""
 
 
 def files_in(folder: Path) -> set[tuple[str, bytes]]:

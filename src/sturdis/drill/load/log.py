@@ -162,7 +162,7 @@ def require_readable(folder: Path) -> None:
     """
     for path in sorted(folder.glob(f"*{SUFFIX}")):
         newest = max(map(formats.version_of, _complete_lines(path)), default=formats.FIRST)
-        formats.require_known(f"the ledger's log {path}", newest)
+        formats.require_known(f"the job log {path}", newest)
 
 
 def _complete_lines(path: Path) -> Iterator[bytes]:
@@ -180,16 +180,17 @@ def _complete_lines(path: Path) -> Iterator[bytes]:
 def _lost(path: Path, error: OSError) -> DrillError:
     return DrillError(
         "drill.log_lost",
-        f"the ledger's log {path} cannot be written or read",
+        f"cannot access the job log {path}",
         why=error.strerror or str(error),
-        do="give the drill an empty folder on a disk with room",
+        do="run the drill in an empty directory on a disk with free space",
     )
 
 
 def _damaged(path: Path, number: int) -> DrillError:
     return DrillError(
         "drill.log_damaged",
-        f"line {number} of the ledger's log {path} is not an event",
-        why="only the last line of a log may be incomplete: something else wrote to the file",
-        do="run the drill again in an empty folder",
+        f"line {number} of the job log {path} is not a valid event",
+        why="only the last line can be incomplete, so another process must have written to the "
+        "file",
+        do="run the drill again in an empty directory",
     )

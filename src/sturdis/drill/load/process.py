@@ -37,12 +37,16 @@ def node(modules: Path) -> Sequence[str]:
     program = shutil.which("node")
     if program is None or not (modules / "node_modules/bullmq").is_dir():
         install = f"{shell_command('cd', str(modules))} && npm install bullmq"
-        missing = f"no bullmq in {modules}/node_modules" if program else "no node on PATH"
+        missing = (
+            f"bullmq is not installed in {modules}/node_modules"
+            if program
+            else "node is not on the PATH"
+        )
         raise DrillError(
             "drill.load_failed",
-            "there is no Node BullMQ to make load with",
+            "cannot find BullMQ for Node.js, which is needed to generate load",
             why=missing,
-            do=f"install Node 20 or newer, then: {install}",
+            do=f"install Node.js 20 or later, then install BullMQ:\n  {install}",
         )
     return (program, str(Path(__file__).with_name("load.mjs")), str(modules.resolve()))
 
@@ -127,9 +131,9 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         try:
             status = self._process.wait(END_SECONDS)
         except subprocess.TimeoutExpired as error:
-            raise self._failure(f"it did not end within {END_SECONDS:.0f}s") from error
+            raise self._failure(f"it did not exit within {END_SECONDS:.0f}s") from error
         if status:
-            raise self._failure(f"it ended with status {status}")
+            raise self._failure(f"it exited with code {status}")
 
     def kill(self) -> None:
         """Kill the process. A second call does nothing."""
@@ -148,15 +152,17 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
             self._input.write(line + b"\n")
             self._input.flush()
         except OSError as error:
-            raise self._failure("it has closed its input") from error
+            raise self._failure("it closed its standard input") from error
 
     def _await(self, word: bytes, seconds: float) -> None:
         try:
             received = self._output_lines.get(timeout=seconds)
         except Empty as error:
-            raise self._failure(f"it was not {word.decode()} within {seconds:.0f}s") from error
+            raise self._failure(
+                f'it did not report "{word.decode()}" within {seconds:.0f}s'
+            ) from error
         if received != word:
-            raise self._failure("it ended by itself")
+            raise self._failure("it exited unexpectedly")
 
     def _listen(self) -> None:
         with cast("IO[bytes]", self._process.stdout) as output:
@@ -168,7 +174,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         last = self._errors.read_text(errors="replace").strip().splitlines()[-1:]
         return DrillError(
             "drill.load_failed",
-            f"the load {self._errors.stem} failed",
+            f"the load generator {self._errors.stem} failed",
             why=": ".join([why, *last]),
-            do=f"read {os.fspath(self._errors)}",
+            do=f"check its error log, {os.fspath(self._errors)}",
         )

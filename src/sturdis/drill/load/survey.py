@@ -84,7 +84,7 @@ def _uuid(data: str) -> str:
 def _refused(why: str) -> TargetError:
     return TargetError(
         "target.refused",
-        "the server refused to show its jobs",
+        "the server did not allow the drill to read its jobs",
         why=why,
-        do="allow the user to read the queues' keys, and SCAN",
+        do="give the Redis user permission to run SCAN and to read the queues' keys",
     )

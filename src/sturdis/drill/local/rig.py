@@ -128,7 +128,7 @@ class Rig(AbstractContextManager["Rig"]):
             parsed = manifest.parse((folder / guard.MANIFEST).read_bytes())
             return folder / os.fsdecode(parsed.increments[-1].name)
         except (OSError, IndexError, manifest.ManifestError) as error:
-            raise not_served(f"its append-only file has no increment ({error})") from error
+            raise not_served(f"cannot find its incremental AOF file ({error})") from error
 
     def use(self, server: str) -> None:
         """Use another server binary from the next start on, with the version check of `up`.
@@ -187,9 +187,9 @@ class Rig(AbstractContextManager["Rig"]):
         deadline = time.monotonic() + seconds
         while not self._serves():
             if time.monotonic() > deadline:
-                raise not_served(f"not within {seconds:.0f}s: {self.log_end()}")
+                raise not_served(f"it did not respond within {seconds:.0f}s: {self.log_end()}")
             if (status := self._status_within(POLL_SECONDS)) is not None:
-                raise not_served(f"it ended with status {status}: {self.log_end()}")
+                raise not_served(f"it exited with code {status}: {self.log_end()}")
         at = CLOCK.now()
         self._folder.remember(binaries.record(self.server))
         if self._client is None:
@@ -205,7 +205,7 @@ class Rig(AbstractContextManager["Rig"]):
             DrillError: `drill.not_served`: it had ended by itself.
         """
         if self._client is None:
-            raise not_served("it was never seen to serve")
+            raise not_served("it never responded")
         killed = self._client.kill(number)
         self._round = number
         self.end_all()
@@ -317,9 +317,10 @@ def require_whole_units(before: Mapping[Path, bytes]) -> None:
         if not content.startswith(whole):
             raise DrillError(
                 "drill.cut_too_far",
-                "the guard removed more than what was torn",
-                why=f"{path.name} was whole up to byte {len(whole)}, and now has {len(content)}",
-                do=f"keep {path.parent.parent}, where cut/ holds what was removed",
+                "the startup AOF check removed more than the incomplete write",
+                why=f"{path.name} was intact up to byte {len(whole)}, but its size is now "
+                f"{len(content)}",
+                do=f"keep {path.parent.parent}, whose cut/ directory contains the removed bytes",
             )
 
 
@@ -404,17 +405,17 @@ def lacking(what: str, why: str) -> DrillError:
     """Return the error that this machine cannot provide what a drill needs."""
     return DrillError(
         "drill.lacking",
-        f"this machine does not provide {what} for the drill",
+        f"cannot set up {what} for the drill on this machine",
         why=why,
-        do=f"{sturdis()} drill list    shows what each drill needs, and what is missing here",
+        do=f"see which drills can run on this machine:\n  {sturdis()} drill list",
     )
 
 
-def not_served(why: str, what: str = "the drill's server did not serve") -> DrillError:
+def not_served(why: str, what: str = "the drill's server is not available") -> DrillError:
     """Return the error that the server is not in the state that the drill needs."""
     return DrillError(
         "drill.not_served",
         what,
         why=why,
-        do="read the server's log in the run's folder: rig/data/server.log",
+        do="check the server's log, rig/data/server.log, in the run's directory",
     )

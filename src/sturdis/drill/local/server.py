@@ -170,17 +170,17 @@ class LocalServer(AbstractContextManager["LocalServer"]):
                 started it no longer says that it is this process.
         """
         if int(self.info().get("process_id", self.pid)) != self.pid:
-            raise _not_served(f"another process served before kill {number}")
+            raise _not_served(f"a different process responded before kill {number}")
         with FsyncWatch(self._address) as watch:
             at = CLOCK.now()
             if journal.started(self.pid) != self._started:
-                raise _not_served(f"it had ended by itself before kill {number}")
+                raise _not_served(f"it exited unexpectedly before kill {number}")
             if self._owned() != self.pid:
                 raise _not_ours(self._address, self.pid)
             try:
                 os.kill(self.pid, signal.SIGKILL)
             except ProcessLookupError as error:
-                raise _not_served(f"it had ended by itself before kill {number}") from error
+                raise _not_served(f"it exited unexpectedly before kill {number}") from error
             last = watch.last()
         return Killed(
             at, number, self.pid, last.delayed, last.pending,
@@ -222,25 +222,27 @@ class LocalServer(AbstractContextManager["LocalServer"]):
             if time.monotonic() > deadline:
                 if serves:
                     raise _not_ours(self._address, pid)
-                raise _not_served(f"not within {seconds:.0f}s after kill {number}")
+                raise _not_served(f"it did not respond within {seconds:.0f}s after kill {number}")
             CLOCK.wait(POLL_SECONDS)
 
 
 def _not_served(when: str) -> DrillError:
     return DrillError(
         "drill.not_served",
-        f"the server did not serve as the drill needs: {when}",
-        why="another process must answer INFO after each kill, and none before it",
-        do=f"read the server's log; `{sturdis()} up` keeps it in its data folder",
+        f"the server was not available for the drill: {when}",
+        why="the server must keep running until each kill, and a new process must respond to "
+        "INFO afterward",
+        do="check the server's log in its data directory",
     )
 
 
 def _not_ours(address: Address, pid: int) -> DrillError:
     return DrillError(
         "drill.not_ours",
-        f"the server at {address} may not be the one that drills are allowed to kill",
-        why=f"it reports process {pid}, which is not the one that was started here",
-        do=f"check what answers there; {sturdis()} up --drills    starts one that drills may kill",
+        f"cannot verify that the drill is allowed to kill the server at {address}",
+        why=f"it reports process ID {pid}, which is not the process that Sturdis started",
+        do="check which server is listening there. To start a server that drills may kill:\n"
+        f"  {sturdis()} up --drills",
     )
 
 

@@ -236,7 +236,7 @@ def library() -> Path:
 def _compile(output: Path) -> None:
     compiler = shutil.which("cc")
     if compiler is None:
-        raise _lacking("no cc on PATH (Debian: apt install gcc libc6-dev)")
+        raise _lacking("cc is not on the PATH (on Debian: apt install gcc libc6-dev)")
     command = [compiler, "-O2", "-shared", "-fPIC", "-o", str(output), str(SOURCE), "-ldl"]
     result = subprocess.run(
         command, capture_output=True, text=True, check=False, timeout=COMPILE_SECONDS
@@ -251,7 +251,7 @@ def missing(server: str) -> str:
     It is tried with `--version`: a statically linked program does not load it.
     """
     if sys.platform != "linux":
-        return "the shim is for Linux"
+        return "requires Linux"
     try:
         with tempfile.TemporaryDirectory() as folder:
             shim = Shim(Path(folder) / "shim", Path(folder))
@@ -265,7 +265,7 @@ def missing(server: str) -> str:
         return str(error)
     except DrillError as error:
         return error.why
-    return "" if loaded else f"{server} is linked statically, or with another C library"
+    return "" if loaded else f"{server} is statically linked, or uses a different C library"
 
 
 def _text(name: bytes) -> str:
@@ -275,7 +275,7 @@ def _text(name: bytes) -> str:
 def _lacking(why: str) -> DrillError:
     return DrillError(
         "drill.lacking",
-        "the library between the server and the system cannot be compiled",
+        "cannot compile the LD_PRELOAD library that injects disk and clock faults",
         why=why,
-        do=f"install a C compiler; {sturdis()} drill list    shows which drills need it",
+        do=f"install a C compiler. To see which drills need one:\n  {sturdis()} drill list",
     )

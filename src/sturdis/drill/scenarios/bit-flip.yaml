@@ -1,9 +1,10 @@
 name: bit-flip
 hypothesis: >-
-  A bit flips in the framing of the append-only file: no server starts on it. `sturdis repair`
-  keeps everything but the damaged unit, so at most the jobs in that unit are lost.
+  Flips a bit in the command framing of the append-only file, so that no server can load it.
+  `sturdis repair` keeps everything except the damaged command or transaction, so only its jobs can
+  be lost.
 fault: {kind: bit-flip}
-undo: The data is repaired, and the server is started on the result.
+undo: The data is repaired, and the server is restarted.
 needs: [kill, restart, data files]
 expect:
   lost: damage

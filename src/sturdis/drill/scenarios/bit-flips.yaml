@@ -1,10 +1,10 @@
 name: bit-flips
 hypothesis: >-
-  An increment has no checksum. Flipped bits in the framing of its commands are detected, or change
-  nothing; after many others every server starts, with wrong data and without an error. Only storage
-  with checksums protects from those.
+  Flips many bits in an incremental AOF file, one at a time. These files have no checksum. Flips in
+  the command framing are detected or harmless, but many others make any server start with wrong
+  data and no error. Only storage with checksums protects against this.
 fault: {kind: bit-flips}
-undo: Each bit is flipped in a copy, which is removed.
+undo: Each bit is flipped in a temporary copy, which is then deleted.
 needs: [data files, restart]
 load: null
 expect:

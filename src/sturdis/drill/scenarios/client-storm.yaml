@@ -1,9 +1,10 @@
 name: client-storm
 hypothesis: >-
-  More clients connect than the server may open files for: it refuses the surplus with an error,
-  serves the others, and accepts new ones after the storm. Nothing is lost.
+  Opens more connections than the server's open file limit allows. The server rejects the extra
+  clients with an error, keeps responding to the others, and accepts new clients afterward. No job
+  is lost.
 fault: {kind: client-storm}
-undo: The clients of the storm disconnect.
+undo: The extra clients disconnect.
 needs: [file limit]
 expect:
   lost: none

@@ -1,12 +1,12 @@
 name: clock-step
 hypothesis: >-
-  The server's clock jumps by an hour, ahead or back, and later returns: no job is lost, and no
-  delayed job starts early, because BullMQ uses its clients' clocks. After a step back the server
-  stops fsyncing until its clock has caught up, unless appendfsync is set again.
+  Moves the server's clock forward or back by an hour, then corrects it. No job is lost and no
+  delayed job starts early, because BullMQ uses the clients' clocks. After a step back, the server
+  stops calling fsync until its clock catches up or appendfsync is set again.
 fault: {kind: clock-step, step: 3600}
 undo: >-
-  The clock is corrected; appendfsync is set to always and back, and keys are removed that would
-  keep BullMQ from looking for stalled jobs for an hour.
+  The clock is corrected, and appendfsync is set to always and back. Keys that would block BullMQ's
+  stalled job check for an hour are deleted.
 needs: [preload, set configuration]
 expect:
   lost: none

@@ -1,9 +1,9 @@
 name: cut-connections
 hypothesis: >-
-  Connections are cut after the server has carried out commands, but before it replies: clients
-  send them again. Jobs may be added or processed twice, and none is lost.
+  Drops connections after a command runs but before the reply. Clients resend the command, so jobs
+  may be added or processed twice, but none is lost.
 fault: {kind: cut-connections}
-undo: Clients reconnect by themselves.
+undo: Clients reconnect automatically.
 needs: [proxy]
 expect:
   lost: none

@@ -1,10 +1,11 @@
 name: disk-full-rewrite
 hypothesis: >-
-  A rewrite runs out of disk space: it fails and leaves no files behind, and a kill afterwards
-  loses nothing. Once there is space, the next rewrite succeeds. The old files stay valid unless a
-  write was cut short as well; then the guard refuses them, and `sturdis repair` repairs them.
+  Fills the disk during an AOF rewrite. The rewrite fails without leaving files behind, and killing
+  the server afterward loses nothing. The next rewrite succeeds once there is space. The old files
+  stay valid unless a write was also cut short. In that case the startup AOF check rejects them,
+  and `sturdis repair` fixes them.
 fault: {kind: disk-full-rewrite, size: 24, ballast: 2}
-undo: The disk has space again; the server is started, and rewrites its file.
+undo: Disk space is freed. The server is restarted and rewrites its append-only file.
 needs: [kill, restart, small disk]
 expect:
   lost: window

@@ -1,11 +1,11 @@
 name: disk-full
 hypothesis: >-
-  The disk is full: writes are refused, reads work, and writes recover by themselves once there is
-  space. A kill while it is full costs only what was acknowledged at the moment it filled up. If
-  the server has then written behind zeros, as it does after a rewrite, the guard refuses the
-  data, and `sturdis repair` repairs it.
+  Fills the disk. Writes are rejected, reads still work, and writes resume automatically once there
+  is space. Killing the server while the disk is full loses only the writes acknowledged at the
+  moment it filled up. If the server has written data after a run of zero bytes, as it does after a
+  rewrite, the startup AOF check rejects the file and `sturdis repair` fixes it.
 fault: {kind: disk-full, size: 24}
-undo: The disk has space again, and the server is started.
+undo: Disk space is freed, and the server is restarted.
 needs: [kill, restart, small disk]
 expect:
   lost: damage

@@ -1,12 +1,12 @@
 name: failed-fsync
 hypothesis: >-
-  One or two fsyncs fail: writes are refused, and reads work. Once fsyncs work again, writes
-  recover within 10 s, by themselves or with `sturdis doctor --heal`. A kill afterwards loses no
-  acknowledged job.
+  Makes one or two fsync calls fail. Writes are rejected, and reads still work. Once fsync works
+  again, writes resume within 10s, either automatically or after `sturdis doctor --heal`. Killing
+  the server afterward loses no acknowledged job.
 fault: {kind: failed-fsync, errors: 2}
 undo: >-
-  Fsyncs work again; if writes stay refused, the append-only file is rewritten, or switched off
-  and on. Then the server is killed and started again.
+  The fsync calls succeed again. If writes are still rejected, the append-only file is rewritten,
+  or turned off and on. Then the server is killed and restarted.
 needs: [kill, restart, preload, set configuration]
 expect:
   lost: window

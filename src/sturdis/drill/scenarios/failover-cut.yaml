@@ -1,9 +1,9 @@
 name: failover-cut
 hypothesis: >-
-  All three servers are killed under load, and the master has lost half of its append-only file.
-  A replica is further along and becomes master: only jobs that it had not copied yet are lost.
+  Kills all three servers and truncates the master's AOF by half. A replica with newer data becomes
+  master, so only jobs that were not yet replicated are lost.
 fault: {kind: failover, files: cut}
-undo: The former master copies the new one, and may take over again.
+undo: The former master resyncs from the new one, and may become master again.
 needs: [kill, restart]
 expect:
   lost: window

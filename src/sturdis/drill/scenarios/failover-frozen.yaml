@@ -1,10 +1,10 @@
 name: failover-frozen
 hypothesis: >-
-  The master of three servers freezes under load, as a suspended virtual machine does. A replica
-  takes over, and `up` kills the former master before it can acknowledge what clients have sent it
-  meanwhile: only jobs that the replica had not copied yet are lost.
+  Freezes the master under load, like a suspended virtual machine. One of two replicas takes over,
+  and `sturdis up` kills the former master before it can acknowledge writes sent in the meantime.
+  Only jobs that were not yet replicated are lost.
 fault: {kind: failover, frozen: true}
-undo: The former master is killed, copies the new one, and may take over again.
+undo: The former master is killed, resyncs from the new one, and may become master again.
 needs: [kill, restart]
 expect:
   lost: window

@@ -1,9 +1,9 @@
 name: failover-thaw
 hypothesis: >-
-  The master of three servers freezes under load, and goes on as soon as a replica has been promoted.
-  `up` has fenced it by then, so it acknowledges nothing more.
+  Freezes the master, and resumes it once a replica is promoted. By then `sturdis up` has fenced
+  the former master, so it acknowledges no more writes.
 fault: {kind: failover, frozen: true, thaws: true}
-undo: The former master copies the new one, and may take over again.
+undo: The former master resyncs from the new one, and may become master again.
 needs: [kill, restart]
 expect:
   lost: window

@@ -1,9 +1,9 @@
 name: failover-wiped
 hypothesis: >-
-  All three servers are killed under load, and the master's files are gone. A replica becomes
-  master: only jobs that it had not copied yet are lost.
+  Kills all three servers and deletes the master's files. A replica becomes master, so only jobs
+  that were not yet replicated are lost.
 fault: {kind: failover, files: wiped}
-undo: The former master copies the new one, and may take over again.
+undo: The former master resyncs from the new one, and may become master again.
 needs: [kill, restart]
 expect:
   lost: window

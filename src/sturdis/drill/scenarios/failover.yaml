@@ -1,10 +1,9 @@
 name: failover
 hypothesis: >-
-  Three servers, of which one is master, and three sentinels: the master is killed under load. A
-  replica takes over within seconds, clients find it, and only jobs that it had not copied yet are
-  lost.
+  Kills the master of a Sentinel deployment under load. One of two replicas takes over within
+  seconds, and clients reconnect to it. Only jobs that were not yet replicated are lost.
 fault: {kind: failover}
-undo: The former master copies the new one, and may take over again.
+undo: The former master resyncs from the new one, and may become master again.
 needs: [kill, restart]
 expect:
   lost: window

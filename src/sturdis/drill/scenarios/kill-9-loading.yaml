@@ -1,9 +1,9 @@
 name: kill-9-loading
 hypothesis: >-
-  The server is killed, and killed again while it loads its data: loading changes nothing, and no
-  acknowledged job is lost.
+  Kills the server, then kills it again while it loads its data. Loading does not modify the data,
+  and no acknowledged job is lost.
 fault: {kind: kill, moment: loading}
-undo: The guard checks the data, and the server is started again.
+undo: The server is restarted after the startup AOF check.
 needs: [kill, restart]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

@@ -1,9 +1,9 @@
 name: kill-9-rewrite
 hypothesis: >-
-  The server is killed while it rewrites its append-only file: no acknowledged job is lost, the
-  next rewrite contains the same data, and the unfinished file is removed at the next start.
+  Kills the server while it rewrites its append-only file. No acknowledged job is lost, the next
+  rewrite contains the same data, and the unfinished file is deleted at the next start.
 fault: {kind: kill, moment: rewrite}
-undo: The guard checks the data, and the server is started again.
+undo: The server is restarted after the startup AOF check.
 needs: [kill, restart, set configuration]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

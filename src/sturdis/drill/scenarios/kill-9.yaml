@@ -1,9 +1,9 @@
 name: kill-9
 hypothesis: >-
-  The server's process is killed under load and started again: no acknowledged job is lost, and
-  each is processed in the end.
+  Kills the server under load and restarts it. No acknowledged job is lost, and every job is
+  eventually processed.
 fault: {kind: kill, moment: any}
-undo: The guard checks the data, and the server is started again.
+undo: The server is restarted after the startup AOF check.
 needs: [kill, restart]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

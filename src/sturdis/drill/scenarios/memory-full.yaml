@@ -1,10 +1,10 @@
 name: memory-full
 hypothesis: >-
-  Memory is full: adds are refused at once and leave nothing behind, and no acknowledged job is
-  lost. Locks are not renewed meanwhile, so jobs may be processed twice. Removing completed jobs
-  with BullMQ's `clean` makes room, and adds work again.
+  Fills the server's memory. New jobs are rejected immediately without leaving partial data, and no
+  acknowledged job is lost. Locks cannot be renewed, so jobs may be processed twice. Removing
+  completed jobs with BullMQ's `clean` frees memory, and jobs can be added again.
 fault: {kind: memory-full}
-undo: Completed jobs are cleaned, and maxmemory is restored.
+undo: Completed jobs are removed, and maxmemory is restored.
 needs: [set configuration]
 steady: {processed: 100, within: 60} # without completed jobs, cleaning frees nothing
 load: {filling: 2000}

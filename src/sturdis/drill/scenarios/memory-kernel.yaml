@@ -1,7 +1,8 @@
 name: memory-kernel
 hypothesis: >-
-  A server filled to its maxmemory, 60 % of its kernel limit, rewrites its append-only file while
-  two fifths of its data changes: the kernel kills nothing, and the rewrite succeeds.
+  Rewrites the append-only file of a server that is at maxmemory. Meanwhile, 40% of the data
+  changes. With maxmemory at 60% of the kernel's memory limit, no process is OOM-killed, and the
+  rewrite succeeds.
 fault: {kind: memory-kernel}
 undo: The keys that filled the memory are deleted.
 needs: [memory limit, set configuration]

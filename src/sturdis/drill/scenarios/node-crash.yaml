@@ -1,11 +1,11 @@
 name: node-crash
 hypothesis: >-
-  The server's node loses power under load. After a person has declared it off, the pod serves on
-  another node, and stays there when the first one returns: no acknowledged job is lost.
+  Powers off the server's node under load. Once the node is declared off, the pod starts on another
+  node, and stays there when the first node returns. No acknowledged job is lost.
 fault: {kind: node-crash}
 undo: >-
-  The node is declared off, as with `sturdis doctor --node-is-off`; then it gets power again, and
-  its taint is removed.
+  The node is declared off, as with `sturdis doctor --node-is-off`. Then it is powered on again,
+  and its taint is removed.
 needs: [node]
 load: {rate: 40, lock_duration: 2000, stalled_interval: 1000}
 expect:

@@ -1,10 +1,10 @@
 name: nul-tail
 hypothesis: >-
-  The server is killed, and zero bytes follow its append-only file or replace its end, as some
-  file systems leave them after a power cut: they are cut off, the server starts, and only jobs in
-  overwritten bytes are lost.
+  Kills the server and writes zero bytes at the end of its AOF. Some file systems do this after a
+  power failure. The zero bytes are removed, the server starts, and only jobs in overwritten bytes
+  are lost.
 fault: {kind: nul-tail}
-undo: The guard cuts off the zero bytes, and the server is started.
+undo: The startup AOF check removes the zero bytes, and the server is restarted.
 needs: [kill, restart, data files]
 expect:
   lost: damage

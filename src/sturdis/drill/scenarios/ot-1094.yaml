@@ -1,10 +1,10 @@
 name: ot-1094
 hypothesis: >-
-  After their master has died, sentinels are started with a new configuration, as OT-CONTAINER-KIT's
-  operator did: none of them knows a replica, and nobody is promoted. With `up` master and sentinels
-  die together, and a replica is promoted.
+  Restarts the Sentinels after the master dies. OT-CONTAINER-KIT's operator gave them a new
+  configuration, so they knew no replicas and promoted none. With `sturdis up`, a replica is
+  promoted even if the master and the Sentinels die together.
 fault: {kind: operator-bug, issue: ot-1094}
-undo: Everything that the drill started is ended.
+undo: All processes started by the drill are stopped.
 needs: [kill, restart]
 load: null
 expect:

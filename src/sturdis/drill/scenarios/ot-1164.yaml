@@ -1,9 +1,9 @@
 name: ot-1164
 hypothesis: >-
-  All servers restart. OT-CONTAINER-KIT's operator then emptied them by FLUSHALL, to make its
-  cluster anew. With `up` all servers die, and every key is there again.
+  Restarts all servers at once. OT-CONTAINER-KIT's operator then ran FLUSHALL to recreate its
+  cluster. With `sturdis up`, every key survives when all servers are killed.
 fault: {kind: operator-bug, issue: ot-1164}
-undo: Everything that the drill started is ended.
+undo: All processes started by the drill are stopped.
 needs: [kill, restart]
 load: null
 expect:

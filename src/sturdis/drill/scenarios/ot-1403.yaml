@@ -1,10 +1,10 @@
 name: ot-1403
 hypothesis: >-
-  A master and a replica restart with new addresses. OT-CONTAINER-KIT's operator looked for the
-  master that has replicas, found none, and did nothing. With `up` both die, and one server is
-  master of all data.
+  Restarts a master and a replica with new addresses. OT-CONTAINER-KIT's operator looked for a
+  master with replicas, found none, and did nothing. With `sturdis up`, one server becomes master
+  with all the data after both are killed.
 fault: {kind: operator-bug, issue: ot-1403}
-undo: Everything that the drill started is ended.
+undo: All processes started by the drill are stopped.
 needs: [kill, restart]
 load: null
 expect:

@@ -1,9 +1,9 @@
 name: partition
 hypothesis: >-
-  Server and clients cannot reach each other for 3 s, longer than the workers' locks last: clients
-  wait and then continue, running jobs may be processed twice, and none is lost.
+  Cuts the network between the server and its clients for 3s. This is longer than the workers' lock
+  duration. Clients wait and then continue. Active jobs may be processed twice, but none is lost.
 fault: {kind: partition}
-undo: The rules that drop packets are removed.
+undo: The firewall rules that drop packets are removed.
 needs: [firewall]
 expect:
   lost: none

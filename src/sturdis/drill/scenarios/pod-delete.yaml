@@ -1,9 +1,9 @@
 name: pod-delete
 hypothesis: >-
-  The server's pod is deleted under load, as when its node is drained, and its StatefulSet makes
-  another: no acknowledged job is lost, and clients reconnect by themselves.
+  Deletes the server's pod under load, as a node drain would. The StatefulSet creates a new pod,
+  clients reconnect automatically, and no acknowledged job is lost.
 fault: {kind: pod-delete}
-undo: The StatefulSet makes another pod on the same volume; the drill waits until it is ready.
+undo: The StatefulSet creates a new pod on the same volume, and the drill waits until it is ready.
 needs: [delete pod]
 load: {rate: 40, lock_duration: 2000, stalled_interval: 1000}
 expect:

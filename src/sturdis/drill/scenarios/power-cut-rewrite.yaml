@@ -1,12 +1,12 @@
 name: power-cut-rewrite
 hypothesis: >-
-  The power fails as a rewrite begins, while the old increment is fsynced and the next one is
-  written. No server may be able to load what is left; then `sturdis repair` repairs it, and no
-  more is lost than by any other power cut.
+  Simulates a power failure at the start of an AOF rewrite. At that point the old incremental file
+  is being fsynced while the next one is written. If no server can load the result, `sturdis
+  repair` fixes it. No more jobs are lost than in any other power failure.
 fault: {kind: power-cut, moment: rewrite}
 undo: >-
-  The power is back; the guard cuts off what is torn, or the data is repaired, and the server
-  starts.
+  The startup AOF check removes the incomplete write, or the data is repaired. Then the server is
+  restarted.
 needs: [kill, restart, preload]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

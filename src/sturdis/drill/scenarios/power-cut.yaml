@@ -1,10 +1,10 @@
 name: power-cut
 hypothesis: >-
-  The power fails under load, and anything that no fsync has covered may be gone: acknowledged
-  jobs of at most the last 2 s are lost, or of the longest fsync plus 1 s. Nothing older is lost,
-  and no job is left incomplete.
+  Simulates a power failure under load. Writes that were not fsynced may be lost: at most the jobs
+  acknowledged in the last 2s, or within the longest fsync plus 1s. No older job is lost, and no
+  job is left incomplete.
 fault: {kind: power-cut}
-undo: The power is back; the guard cuts off what is torn, and the server starts.
+undo: The startup AOF check removes the incomplete write, and the server is restarted.
 needs: [kill, restart, preload]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

@@ -1,10 +1,10 @@
 name: redis-away
 hypothesis: >-
-  The server is away for 12 s, longer than a worker's blocking read. When it is back, the workers
-  of every client take jobs again, and nothing is lost. Those of BullMQ 6.0.7 to 6.3.2 never do;
-  --modules chooses the release.
+  Stops the server for 12s, longer than a worker's blocking read. When it returns, the workers of
+  every client library resume, and no job is lost. Workers on BullMQ 6.0.7 to 6.3.2 never resume.
+  Use --modules to choose the BullMQ version.
 fault: {kind: kill}
-undo: The guard checks the data, and the server is started again.
+undo: The server is restarted after the startup AOF check.
 needs: [kill, restart, data files] # only there does a killed server stay away
 load:
   mix: [plain]

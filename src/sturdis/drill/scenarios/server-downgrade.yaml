@@ -1,9 +1,9 @@
 name: server-downgrade
 hypothesis: >-
-  A server that cannot read the data, because it is older or the other product, is refused before
-  it touches a file. The server that wrote the data continues without a loss.
+  Tries to start a server version that cannot read the data. An older or incompatible server is
+  refused before it touches any file. The original server then continues without losing data.
 fault: {kind: server-downgrade}
-undo: The server that wrote the data is started again.
+undo: The original server is restarted.
 needs: [kill, restart, other server]
 expect:
   lost: none

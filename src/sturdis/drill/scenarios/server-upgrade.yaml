@@ -1,9 +1,9 @@
 name: server-upgrade
 hypothesis: >-
-  A newer server that `up` and `render` accept loads all data of the older one: nothing is lost,
-  and clients continue as after a restart.
+  Restarts on a newer server version. Any version that `sturdis up` and `sturdis render` accept
+  loads all the existing data. No job is lost, and clients continue as they would after a restart.
 fault: {kind: server-upgrade}
-undo: The newer server stays, or the older one returns if it can read the data.
+undo: The newer server keeps running, or the older one is restarted if it can read the data.
 needs: [kill, restart, other server]
 expect:
   lost: none

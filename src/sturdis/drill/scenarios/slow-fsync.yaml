@@ -1,9 +1,10 @@
 name: slow-fsync
 hypothesis: >-
-  Each fsync takes 1.5 to 5 s, and the server is killed during one: only writes that it held back
-  are lost, of the last 2 s, or of the longest fsync plus 1 s. aof_delayed_fsync shows the delay.
+  Slows each fsync to 1.5s to 5s, and kills the server during one. Only writes that it had
+  postponed are lost: those from the last 2s, or within the longest fsync plus 1s. The delay shows
+  up in aof_delayed_fsync.
 fault: {kind: slow-fsync, least: 1.5, most: 5.0}
-undo: The disk is fast again, and the server is started.
+undo: The fsync delay is removed, and the server is restarted.
 needs: [kill, restart, preload]
 load:
   mix: [plain, delayed, delayed, prioritised, retried, flow]

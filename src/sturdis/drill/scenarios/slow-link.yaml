@@ -1,10 +1,10 @@
 name: slow-link
 hypothesis: >-
-  Everything takes 50 ms longer each way: adds and jobs take longer, and nothing is lost or added
-  twice. Locks last much longer than that, so jobs are redelivered only if the machine itself is
-  late.
+  Adds 50ms of network latency in each direction. Adding and processing jobs takes longer, but no
+  job is lost or added twice. Locks last much longer than the delay, so jobs are redelivered only
+  if the machine itself is slow.
 fault: {kind: slow-link, seconds: 2}
-undo: The connection is fast again.
+undo: The latency is removed.
 needs: [proxy]
 load: {lock_duration: 3000, stalled_interval: 1000}
 expect:

@@ -1,10 +1,9 @@
 name: spotahome-205
 hypothesis: >-
-  A replica counts as ready before its copy has begun, and the only full server is replaced:
-  Spotahome's operator promoted the empty one, and all data was gone. With `up` the master dies
-  while its replicas are empty, and nothing is lost.
+  Kills the master before its replicas have started to sync. Spotahome's operator considered an
+  empty replica ready and promoted it, which lost all data. With `sturdis up`, nothing is lost.
 fault: {kind: operator-bug, issue: spotahome-205}
-undo: Everything that the drill started is ended.
+undo: All processes started by the drill are stopped.
 needs: [kill, restart]
 load: null
 expect:

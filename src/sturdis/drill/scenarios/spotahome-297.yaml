@@ -1,10 +1,10 @@
 name: spotahome-297
 hypothesis: >-
-  A pod of another deployment gets the address that a master had, and the replica copies its data:
-  deployments of Spotahome's operator took each other's servers. With `up` each has a password of
-  its own, and keeps its data.
+  Gives the master's address to a server from another deployment. With Spotahome's operator, the
+  replica then synced the other deployment's data. With `sturdis up`, each deployment has its own
+  password and keeps its data.
 fault: {kind: operator-bug, issue: spotahome-297}
-undo: Everything that the drill started is ended.
+undo: All processes started by the drill are stopped.
 needs: [kill, restart]
 load: null
 expect:

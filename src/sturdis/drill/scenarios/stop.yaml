@@ -1,8 +1,8 @@
 name: stop
 hypothesis: >-
-  The server hangs for 2 s, longer than the workers' locks: clients wait and then continue, and
-  nothing is lost. No probe replaces the server, which takes 30 s without a reply. Running jobs
-  may be processed twice.
+  Freezes the server for 2s, longer than the workers' lock duration. Clients wait and then
+  continue, and no job is lost. No probe restarts the server, since that takes 30s without a reply.
+  Active jobs may be processed twice.
 fault: {kind: stop}
 undo: The process is resumed with SIGCONT.
 needs: [kill]

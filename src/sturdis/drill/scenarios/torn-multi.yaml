@@ -1,10 +1,10 @@
 name: torn-multi
 hypothesis: >-
-  An append-only file that is cut at any byte of its last transaction is cut back to its last
-  complete unit before a server starts: no later write is lost. Without the guard, Redis 7.0 and
-  8.0 and Valkey 8.1 lose later writes after 71 of 88 such cuts.
+  Truncates the AOF at every byte of its last transaction. The incomplete transaction is removed
+  before the server starts, so no later write is lost. Without the startup AOF check, Redis 7.0,
+  Redis 8.0 and Valkey 8.1 lose later writes in 71 of 88 cases.
 fault: {kind: torn-multi}
-undo: Each cut is made in a copy, which is removed.
+undo: Each truncation is made in a temporary copy, which is then deleted.
 needs: [data files, restart]
 load: null
 expect:

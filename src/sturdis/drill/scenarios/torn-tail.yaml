@@ -1,9 +1,9 @@
 name: torn-tail
 hypothesis: >-
-  The server is killed, and its append-only file ends in the middle of a transaction: it is cut
-  back to its last complete unit, and only jobs in the missing bytes are lost.
+  Kills the server and truncates its AOF inside a transaction. The incomplete transaction is
+  removed, and only jobs in the missing bytes are lost.
 fault: {kind: torn-tail}
-undo: The guard cuts off what is torn, and the server is started.
+undo: The startup AOF check removes the incomplete write, and the server is restarted.
 needs: [kill, restart, data files]
 expect:
   lost: damage

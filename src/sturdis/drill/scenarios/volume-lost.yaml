@@ -1,10 +1,10 @@
 name: volume-lost
 hypothesis: >-
-  The volume is empty when the server returns: every acknowledged job that was not processed is
-  lost, and listed. The server starts empty and serves at once, with job ids from 1. Only
-  replicated storage or a copy elsewhere protects from this.
+  Restarts the server on an empty volume. Every acknowledged job that was not yet processed is
+  lost, and is listed in the report. The server starts empty, is available immediately, and assigns
+  job IDs from 1. Only replicated storage or a backup protects against this.
 fault: {kind: volume-lost}
-undo: The server is started on the empty folder.
+undo: The server is restarted on the empty directory.
 needs: [kill, restart, data files]
 steady: {again: 10}
 load:

@@ -50,7 +50,7 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
     names = [entry.name for entry in manifest.loaded]
     for name in sorted(set(names)):
         if names.count(name) > 1:
-            yield f"it names {_text(name)} twice"
+            yield f"it lists {_text(name)} twice"
     state = _ServerView(manifest, files)
     for name in sorted(files):
         file = _parse_name(name, manifest)
@@ -58,12 +58,15 @@ def _problems(manifest: Manifest, files: Mapping[bytes, FileFacts]) -> Iterator[
             continue
         if name in names:
             if file.number > state.last_number(is_base=file.is_base):
-                yield f"its number for {_text(name)} is too low: a server would overwrite the file"
+                yield (
+                    f"its sequence number for {_text(name)} is too low, so a server would "
+                    "overwrite the file"
+                )
         elif state.is_misnamed(file):
-            yield f"it names another file where {_text(name)} belongs"
+            yield f"it lists a different file in place of {_text(name)}"
         elif files[name].size and not state.is_superseded(file):
-            why = "which holds data: a server would ignore or remove it"
-            yield f"it leaves out {_text(name)}, {why}"
+            why = "which contains data that a server would ignore or delete"
+            yield f"it does not list {_text(name)}, {why}"
 
 
 class _ServerView:

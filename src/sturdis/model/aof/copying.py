@@ -53,16 +53,23 @@ def require_rewritten(origin: AofLocation, before: Manifest, after: Manifest) ->
         TargetError: `target.files_elsewhere`.
     """
     if before == after:
-        raise files_elsewhere(origin, "the server rewrote its file, and this one did not change")
+        raise files_elsewhere(
+            origin,
+            (
+                "the server rewrote its append-only file, but the files in this directory did not "
+                "change"
+            ),
+        )
 
 
 def files_elsewhere(origin: AofLocation, why: str) -> TargetError:
     """Return the error that the server's files are not accessible here."""
     return TargetError(
         "target.files_elsewhere",
-        f"the files of {origin.address} are not accessible in {origin.folder}",
+        f"cannot access the files of {origin.address} in {origin.folder}",
         why=why,
-        do=f"{sturdis()} copy where that server runs, as a user who may read its files",
+        do=f"run `{sturdis()} copy` on the server's machine, as a user with permission to read "
+        "its files",
     )
 
 
@@ -78,7 +85,8 @@ def require_kept(copied: Manifest, now: Manifest) -> None:
     if gone:
         raise DataError(
             "data.changed",
-            "the append-only file was replaced while it was copied",
-            why=f"the manifest no longer names {b', '.join(sorted(gone)).decode(errors='replace')}",
-            do=f"{sturdis()} copy again, when nothing switches appendonly or aof-disable-auto-gc",
+            "the append-only file was replaced during the copy",
+            why=f"the manifest no longer lists {b', '.join(sorted(gone)).decode(errors='replace')}",
+            do="make sure that nothing changes the appendonly or aof-disable-auto-gc settings, "
+            "then try again",
         )

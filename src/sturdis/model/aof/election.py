@@ -71,7 +71,7 @@ def parse_holding(line: str) -> Holding:
                 term, sequence, after, exact, written = map(int, numbers)
                 stamp = Stamp(term, sequence, history) if sequence else None
                 return Holding(state, stamp, after, bool(exact), written)
-    return Holding("unseen", problem=f"its script printed {line!r}")
+    return Holding("unseen", problem=f"unexpected output from the check script: {line!r}")
 
 
 def as_damaged(holding: Holding, problem: str) -> Holding:
@@ -143,7 +143,7 @@ def describe(holdings: Sequence[Holding]) -> list[str]:
     """Return a line for each member."""
     foreign_members = foreign(holdings)
     return [
-        f"{holding}; it began in another deployment than the data of another server"
+        f"{holding}. Its data comes from a different deployment than another server's data"
         if number in foreign_members
         else str(holding)
         for number, holding in enumerate(holdings)

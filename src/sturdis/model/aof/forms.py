@@ -11,6 +11,7 @@ from msgspec import Struct
 from sturdis.errors import DataError
 from sturdis.model.aof.guard import FOLDER, MANIFEST, SINGLE_FILE, SNAPSHOT
 from sturdis.model.commands import PLAIN, Commands, shell_command
+from sturdis.text.units import counted
 
 USUAL = f"{FOLDER}/{MANIFEST}"
 """Path of the manifest with the default appenddirname and appendfilename."""
@@ -98,8 +99,9 @@ def refuse_running(found: FolderSurvey, again: str) -> None:
         raise DataError(
             "data.locked",
             f"{found.folder} is in use by a running server",
-            why=f"{describe(found)}; data only in its memory is lost when it stops",
-            do=f"{save_first(found)}\n{again}    then",
+            why=f"{describe(found)}. Data that is only in memory will be lost when the server "
+            "stops",
+            do=f"{save_first(found)}\nAfter you stop the server, run:\n  {again}",
         )
 
 
@@ -109,13 +111,13 @@ def describe(found: FolderSurvey) -> str:
     if server is None:
         return ""
     where = f" at {server.address}" if server.address else ""
-    description = f"process {server.pid} serves from it{where}"
+    description = f"a server (process {server.pid}){where} is using this directory"
     if server.has_file:
         return description
-    description += ", without an append-only file"
+    description += " without an append-only file"
     if server.keys is None or snapshot is None or snapshot.keys is None:
         return description
-    description += f"; it has {server.keys} keys, and {SNAPSHOT} {snapshot.keys}"
+    description += f". It has {counted(server.keys, 'key')}, while {SNAPSHOT} has {snapshot.keys:,}"
     return (
         f"{description}, so it may have started empty"
         if server.keys < snapshot.keys
@@ -135,7 +137,10 @@ def save_first(found: FolderSurvey) -> str:
     commands = Commands(address=server.address or "ADDRESS")
     if not server.has_file and not server.is_contained:
         switch_on = commands.sturdis("doctor", "--append-only")
-        return f"{switch_on}    writes all its data into the folder; stop the server only then"
+        return (
+            "before you stop the server, have it write all its data to the directory:\n"
+            f"  {switch_on}"
+        )
     enter = f"nsenter -t {server.pid} -n " if server.is_contained else ""
     check = f"{enter}{commands.redis('info', 'persistence')}"
     if server.has_file:
@@ -144,8 +149,10 @@ def save_first(found: FolderSurvey) -> str:
         copy = shell_command("cp", "-aL", found.folder, found.copy)
         write = f"{copy} && {enter}{commands.redis('config', 'set', 'appendonly', 'yes')}"
     return (
-        f"{write}    writes all its data into the folder\n"
-        f"{check}    says aof_rewrite_in_progress:0 when that is done; stop the server only then"
+        "have the server write all its data to the directory:\n"
+        f"  {write}\n"
+        "Do not stop the server until this command shows aof_rewrite_in_progress:0:\n"
+        f"  {check}"
     )
 
 
@@ -166,20 +173,21 @@ def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
         raise _custom_name_error(found, newest)
     then = then or PLAIN.sturdis("up", "--data", found.folder, "--server", "PATH")
     steps = f"{conversion(found.folder, newest)} && {then}"
-    do = f"{look_first(found)}\n{steps}    with Redis 7 or newer"
+    do = f"{look_first(found)}\n  {steps}\nThe converted data requires Redis 7 or later"
     if newest.name == SNAPSHOT and SINGLE_FILE not in found.names:
         raise DataError(
             "data.rdb_only",
-            f"{found.folder} holds a snapshot and no append-only file",
-            why=f"with appendonly yes a server does not load {SNAPSHOT}: it would start empty",
+            f"{found.folder} contains a snapshot but no append-only file",
+            why=f"with appendonly yes, a server ignores {SNAPSHOT} and would start empty",
             do=do,
         )
     older = ", ".join(sorted(found.names & {SINGLE_FILE, SNAPSHOT} - {newest.name}))
     raise DataError(
         "data.single_file",
-        f"{found.folder} holds an append-only file of Redis before 7.0",
-        why=f"{SINGLE_FILE} is one file; since 7.0 it is several, led by a manifest"
-        + (f"; {newest.name} is newer than {older}, by their times" if older else ""),
+        f"{found.folder} contains an append-only file in the format used before Redis 7.0",
+        why=f"{SINGLE_FILE} is a single file, but Redis 7.0 and later use several files and a "
+        "manifest"
+        + (f". Based on modification times, {newest.name} is newer than {older}" if older else ""),
         do=do,
     )
 
@@ -193,23 +201,27 @@ def _custom_name_error(survey: FolderSurvey, newest: StoredData) -> DataError:
         copy = f"{copy} && {renamed}"
     return DataError(
         "data.manifest",
-        f"{survey.folder} has its append-only file under another name",
-        why=f"{newest.name} is newer than {SNAPSHOT if SNAPSHOT in survey.names else SINGLE_FILE}: "
-        "its server has an appenddirname or appendfilename of its own",
-        do=f"{look_first(survey)}\n{copy}    gives a copy of it the usual name; then run this "
-        "again",
+        f"the append-only file in {survey.folder} has a custom name",
+        why=f"{newest.name} is newer than "
+        f"{SNAPSHOT if SNAPSHOT in survey.names else SINGLE_FILE}, and was written by a "
+        "server with a custom appenddirname or appendfilename",
+        do=f"{look_first(survey, 'copy the append-only file to the default name')}\n"
+        f"  {copy}\n"
+        "Then run this command again",
     )
 
 
-def look_first(found: FolderSurvey) -> str:
-    """Return advice for the case that a server runs on the folder but cannot be seen."""
-    hidden_note = ", or it is that of another user: process " if found.hidden else ""
-    hidden_note += ", ".join(map(str, found.hidden))
+def look_first(found: FolderSurvey, action: str = "convert the data") -> str:
+    """Return advice to rule out a hidden server. The command for `action` must follow it."""
+    processes = ", ".join(map(str, found.hidden))
+    other_user = f", or as another user (process {processes})" if found.hidden else ""
     return (
-        "no running server is seen on it. If there is one in a container or on another machine"
-        f"{hidden_note}, its memory may hold newer data: copy the folder, type CONFIG SET "
-        "appendonly yes there, stop it when its INFO says aof_rewrite_in_progress:0, and look "
-        "again. If there is none:"
+        "first make sure that no server is using this directory. None was detected, but one may "
+        f"be running in a container or on another machine{other_user}.\n"
+        "If so, it may have newer data in memory. Copy the directory, then run CONFIG SET "
+        "appendonly yes on that server. Stop it once INFO shows aof_rewrite_in_progress:0, and "
+        "run this command again.\n"
+        f"If no server is running, {action}:"
     )
 
 
@@ -233,13 +245,14 @@ def newer_beside(found: FolderSurvey) -> str:
     if newest.name == USUAL:
         manifests = (item.name for item in found.data if item.is_led and item.name != USUAL)
         other_manifest = next(manifests, "")
-        return (
-            other_manifest
-            and f"{other_manifest} lists other data, from a server with another appendfilename"
+        return other_manifest and (
+            f"{other_manifest} lists other data files, written by a server with a different "
+            "appendfilename"
         )
     return (
-        f"{newest.name} is newer than {FOLDER}: it is the same if the last server on the folder "
-        "kept both; if that ran with appendonly no, it holds what was written since"
+        f"{newest.name} is newer than {FOLDER}. If the last server to use this directory wrote "
+        f"both, they contain the same data. If it ran with appendonly no, only {newest.name} has "
+        "the latest writes"
     )
 
 
@@ -265,10 +278,14 @@ def newer_snapshot(found: FolderSurvey, snapshot: StoredData) -> DataError:
     aside = shell_command("mv", f"{found.folder.rstrip('/')}/{snapshot.name}", found.copy)
     return DataError(
         "data.newer_snapshot",
-        f"{found.folder} holds two states of its data",
-        why=f"{snapshot.name} is newer than {FOLDER}, and holds something else: a server ran with "
-        "appendonly no since, and one with appendonly yes would load the older data",
-        do=f"choose one, then run this again; the other is kept as {found.copy}\n"
-        f"{take_snapshot(found, snapshot)}    takes the newer\n"
-        f"{aside}    takes the older",
+        f"{found.folder} contains two different versions of the data",
+        why=f"{snapshot.name} is newer than {FOLDER} and contains different data, because a "
+        "server has since run with appendonly no. A server with appendonly yes would load "
+        "the older data",
+        do="choose one version, then run this command again. The other is kept as "
+        f"{found.copy}.\n"
+        "To use the newer snapshot:\n"
+        f"  {take_snapshot(found, snapshot)}\n"
+        "To use the older append-only file:\n"
+        f"  {aside}",
     )

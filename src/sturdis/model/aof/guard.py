@@ -83,11 +83,11 @@ def read_manifest(path: str, text: bytes) -> Manifest:
     except ManifestError as error:
         raise DataError(
             "data.manifest",
-            f"the manifest {path} cannot be read",
+            f"cannot parse the manifest {path}",
             why=f"line {error.line}: {error.problem}",
-            do="correct that line: `file NAME seq NUMBER type b` for the base, `type i` for each "
-            f"increment, in the order of their numbers; or {_repair(path.rpartition('/')[0])}; "
-            f"then {sturdis()} up",
+            do="correct that line. The format is `file NAME seq NUMBER type b` for the base file, "
+            "and `type i` for each incremental file, in ascending order.\n"
+            + _or_repair(path.rpartition("/")[0]),
         ) from error
 
 
@@ -106,8 +106,8 @@ def refuse_other_name(folder: str, names: Iterable[str], do: str) -> None:
         if name.endswith(".manifest") and not name.startswith("temp-"):
             raise DataError(
                 "data.manifest",
-                f"the manifest in {folder} is called {name}",
-                why=f"the server that wrote it has another appendfilename than {SINGLE_FILE}",
+                f"the manifest in {folder} has a custom name: {name}",
+                why=f"it was written by a server whose appendfilename is not {SINGLE_FILE}",
                 do=do.replace(
                     "{}", shell_command("mv", f"{folder}/{name}", f"{folder}/{MANIFEST}"), 1
                 ),
@@ -118,11 +118,11 @@ def missing_manifest(folder: str, names: Collection[str]) -> DataError:
     """Return the error that AOF files exist without a manifest."""
     return DataError(
         "data.manifest",
-        f"{folder} holds an append-only file without its manifest",
-        why=f"{MANIFEST} is missing beside {', '.join(sorted(names)[:3])}: a server would start "
-        "empty and write into them",
-        do=f"put {MANIFEST} back, or {_repair(folder)}; or move these files away to start empty; "
-        f"then {sturdis()} up",
+        f"the append-only file in {folder} has no manifest",
+        why=f"without {MANIFEST}, a server would start empty and write to the existing files "
+        f"({', '.join(sorted(names)[:3])})",
+        do=f"restore {MANIFEST}, or move these files elsewhere to start with no data.\n"
+        f"{_or_repair(folder)}",
     )
 
 
@@ -137,9 +137,9 @@ def require_files(folder: str, manifest: Manifest, present: Collection[bytes]) -
         shown = ", ".join(name.decode(errors="replace") for name in missing)
         raise DataError(
             "data.missing_file",
-            f"{folder} lacks what its manifest names",
-            why=f"missing: {shown}; no server loads the rest without it",
-            do=f"put it back from a copy of the folder, or {_repair(folder)}; then {sturdis()} up",
+            f"the manifest in {folder} lists files that do not exist",
+            why=f"a server cannot load the data without {shown}",
+            do=f"restore the missing files from a backup of the directory.\n{_or_repair(folder)}",
         )
 
 
@@ -152,24 +152,26 @@ def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, Fil
     if problem := consistency.find_problem(manifest, files):
         raise DataError(
             "data.manifest",
-            f"the manifest {path} does not fit the files beside it",
+            f"the manifest {path} does not match the files in its directory",
             why=problem,
-            do=f"{_repair(path.rpartition('/')[0])}, or put it back from a copy of the folder; "
-            f"then {sturdis()} up",
+            do="restore the manifest from a backup of the directory.\n"
+            + _or_repair(path.rpartition("/")[0]),
         )
 
 
-NO_RDB = "it does not begin as an RDB does; emptied, it would load as if it held nothing"
+NO_RDB = (
+    "the file has no RDB header. If it was emptied, a server would load it as if it had no data"
+)
 
 
 def lost_base(path: str, why: str = NO_RDB) -> DataError:
     """Return the error that a base is corrupt; one without an RDB header would load as empty."""
     return DataError(
         "data.corrupt",
-        f"the base {path} is damaged",
+        f"the base file {path} is damaged",
         why=why,
-        do="put it back from a copy of the folder, or "
-        f"{_repair(path.rpartition('/')[0])}; then {sturdis()} up",
+        do="restore the file from a backup of the directory.\n"
+        + _or_repair(path.rpartition("/")[0]),
     )
 
 
@@ -177,10 +179,11 @@ def newer_base(folder: str, why: str) -> DataError:
     """Return the error that a base uses an unknown format; it may well be intact."""
     return DataError(
         "data.newer_server",
-        f"the base in {folder} was written by a newer server",
-        why=f"{why}; nothing was changed",
-        do="run the command again with --server PATH, naming the release that wrote it; if that "
-        "does not load it either, upgrade Sturdis, or put the base back from a copy of the folder",
+        f"the base file in {folder} was written by a newer server",
+        why=f"{why}. Nothing was changed",
+        do="run the command again with --server PATH, using the server version that wrote the "
+        "file. If that also fails, upgrade Sturdis or restore the base file from a backup of "
+        "the directory",
     )
 
 
@@ -201,20 +204,31 @@ def decide(path: str, scan: Scan, *, last: bool, torn: int = 0) -> CutTail | Non
         return None
     if scan.tail is Tail.CORRUPT:
         raise _refuse_truncation(
-            "data.corrupt", path, scan, "no interrupted write explains what follows"
+            "data.corrupt", path, scan, "the damage was not caused by an interrupted write"
         )
     if not last:
-        why = f"it ends with {scan.tail.value}, and no server loads the files after it"
+        why = f"it ends with {_TAILS[scan.tail]}, so a server would not load the files after it"
         raise _refuse_truncation("data.torn_earlier", path, scan, why)
     if scan.excess - torn > MAX_CUT:
-        why = f"more than {units.human_bytes(MAX_CUT)} is not cut unasked: {scan.tail.value}"
+        why = (
+            f"it ends with {_TAILS[scan.tail]}, but Sturdis never removes more than "
+            f"{units.human_bytes(MAX_CUT)} automatically"
+        )
         raise _refuse_truncation("data.long_tail", path, scan, why)
     return CutTail(path, scan.safe_end, scan.excess, scan.tail)
 
 
+_TAILS = {
+    Tail.TORN_COMMAND: "an incomplete command",
+    Tail.OPEN_TRANSACTION: "a transaction without EXEC",
+    Tail.NULS: "zero bytes (typical after a power failure)",
+}
+"""Descriptions for errors. The values of `Tail` are fixed: rendered scripts contain them."""
+
+
 def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
     fault_note = (
-        f"; the first byte that does not fit is {scan.fault}" if scan.fault < scan.size else ""
+        f". The first invalid byte is at offset {scan.fault}" if scan.fault < scan.size else ""
     )
     aof_directory, _, name = path.rpartition("/")
     cut_directory = f"{_data_folder_of(aof_directory)}/{CUT_FOLDER}"
@@ -230,10 +244,25 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
     )
     return DataError(
         code,
-        f"{path} is whole up to byte {scan.safe_end}, and {units.human_bytes(scan.excess)} follow",
+        (
+            f"{path} is damaged after byte {scan.safe_end}, with {units.human_bytes(scan.excess)} "
+            "remaining"
+        ),
         why=f"{why}{fault_note}",
-        do=f"{_repair(path.rpartition('/')[0])} shows what of it can be kept, and asks; or lose "
-        f"what follows with `{truncate}`, which keeps a copy; then {sturdis()} up",
+        do="see what can be recovered (you are asked before anything is changed):\n"
+        f"  {_repair(path.rpartition('/')[0])}\n"
+        "Or discard everything after that byte, keeping a copy of the file:\n"
+        f"  {truncate}\n"
+        "Then start the server:\n"
+        f"  {sturdis()} up",
+    )
+
+
+def _or_repair(aof_directory: str) -> str:
+    """Return the end of advice that began with a manual fix: repair instead, then start."""
+    return (
+        f"Or repair the directory:\n  {_repair(aof_directory)}\n"
+        f"Then start the server:\n  {sturdis()} up"
     )
 
 

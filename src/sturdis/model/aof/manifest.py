@@ -35,7 +35,7 @@ def split_words(line: bytes) -> list[bytes]:
     while at < len(line):
         word = _WORD.match(line, at)
         if word is None:
-            raise ValueError("a quote is not closed, or not followed by a space")
+            raise ValueError("a quote is not closed, or is not followed by a space")
         double = _ESCAPE.sub(_unescape, word["double"] or b"")
         single = (word["single"] or b"").replace(b"\\'", b"'")
         words.append(word["plain"] + double + single)
@@ -153,17 +153,21 @@ def parse(text: bytes) -> Manifest:
 
 def _parse_entry(line: bytes) -> ManifestEntry:
     if b"\n" not in line.partition(b"\0")[0]:
-        raise ValueError(f"it is longer than {LINE_BYTES} bytes, cut off, or holds a zero byte")
+        raise ValueError(
+            f"the line is longer than {LINE_BYTES} bytes, is truncated, or contains a zero byte"
+        )
     fields = split_words(line.strip(b" \t\r\n"))
     if len(fields) < 2 * len(KNOWN) or len(fields) % 2:
-        raise ValueError("it is not pairs of a key and a value, with file, seq and type")
+        raise ValueError("expected key-value pairs that include file, seq and type")
     pairs = tuple(
         (key.lower(), value) for key, value in zip(fields[::2], fields[1::2], strict=True)
     )
     values = dict(pairs)
     missing = [key.decode() for key in KNOWN if not values.get(key)]
     if missing:
-        raise ValueError(f"{' and '.join(missing)} is missing or empty")
+        raise ValueError(
+            f"{' and '.join(missing)} {'is' if len(missing) == 1 else 'are'} missing or empty"
+        )
     return ManifestEntry(
         _file_name(values[b"file"]),
         _sequence(values[b"seq"]),
@@ -174,14 +178,14 @@ def _parse_entry(line: bytes) -> ManifestEntry:
 
 def _file_name(name: bytes) -> bytes:
     if b"/" in name or b"\\" in name or b"\0" in name:
-        raise ValueError("the file's name is a path or holds a zero byte")
+        raise ValueError("the file name is a path or contains a zero byte")
     return name
 
 
 def _sequence(text: bytes) -> int:
     number = _NUMBER.match(text)
     if number is None or not int(number[0]):
-        raise ValueError("seq is not a number other than 0")
+        raise ValueError("seq must be a nonzero number")
     return int(number[0])
 
 
@@ -189,16 +193,18 @@ def _kind(text: bytes) -> FileKind:
     try:
         return FileKind(text[:1].decode("latin-1"))
     except ValueError:
-        raise ValueError("type is none of b, h and i") from None
+        raise ValueError("type must be b, h or i") from None
 
 
 def _refuse_out_of_order(entry: ManifestEntry, before: list[ManifestEntry]) -> None:
     if entry.kind is FileKind.BASE and any(item.kind is FileKind.BASE for item in before):
-        raise ValueError("it names a second base")
+        raise ValueError("only one base file is allowed")
     if entry.kind is FileKind.INCREMENT:
         last = max((item.sequence for item in before if item.kind is FileKind.INCREMENT), default=0)
         if entry.sequence <= last:
-            raise ValueError(f"the sequence of the increments falls: {entry.sequence} after {last}")
+            raise ValueError(
+                f"the incremental files are out of order: seq {entry.sequence} comes after {last}"
+            )
 
 
 def _format_entry(entry: ManifestEntry) -> bytes:

@@ -122,7 +122,7 @@ def verify(data: Data, *, by_records: bool = False) -> Verdict:
     """
     format_ = servers.format_of(data[: records.HEADER_BYTES])
     if format_ is None:
-        return Verdict(None, Checksum.WRONG, len(data), "the file does not begin as an RDB does")
+        return Verdict(None, Checksum.WRONG, len(data), "the file has no RDB header")
     for end in possible_ends(data) if layouts.has_checksum(format_) else ():
         if data[end - CHECKSUM_BYTES - 1] == records.EOF and residue(data, end) == 0:
             problem = _hidden(data, end, format_) if by_records else ""
@@ -141,7 +141,7 @@ def _wrong_header(data: Data, format_: servers.Format) -> Verdict | None:
         with memoryview(data) as view, view[records.HEADER_BYTES : end] as body:
             for written in layouts.with_checksums():
                 if crc64(body, crc64(str(written).encode())) == 0:
-                    problem = f"its header says {format_}, and its checksum is that of {written}"
+                    problem = f"the header says {format_}, but the checksum matches {written}"
                     return Verdict(written, Checksum.WRONG, end, problem)
     return None
 
@@ -153,7 +153,11 @@ def _hidden(data: Data, end: int, format_: servers.Format) -> str:
     except RecordError as error:
         is_unknown = isinstance(error, UnknownTypeError) or layouts.is_newer(format_)
         return "" if is_unknown else str(error)
-    return "" if records_end == end else f"byte {records_end}: commands follow the end of the RDB"
+    return (
+        ""
+        if records_end == end
+        else f"byte {records_end}: there are commands after the end of the RDB data"
+    )
 
 
 def hides_commands(data: Data, verdict: Verdict) -> bool:
@@ -210,7 +214,7 @@ def find_end(data: Data) -> int:
     """
     last = _read_to_end(data)
     if not is_end(data, last.end):
-        raise RecordError(last.start, "data follows the end of the RDB")
+        raise RecordError(last.start, "unexpected data after the end of the RDB")
     return last.end
 
 

@@ -108,7 +108,7 @@ def count_at(data: Data, at: int) -> tuple[int, int]:
     """Return the number of elements at an offset, and the offset after it."""
     count, at = length(data, at)
     if count > len(data) - at:
-        raise ValueError("more elements than bytes")
+        raise ValueError("the element count exceeds the remaining bytes")
     return count, at
 
 
@@ -148,7 +148,7 @@ def skip_module_fields(data: Data, at: int, strings: list[int]) -> int:
         if field == 0:
             return at
         if field not in _MODULE_FIELDS:
-            raise ValueError("invalid data of a module")
+            raise ValueError("invalid module data")
         if _MODULE_FIELDS[field] is skip_string:
             strings.append(at)
         at = _MODULE_FIELDS[field](data, at)
@@ -235,7 +235,7 @@ def _skip_array(data: Data, at: int, strings: list[int]) -> int:
         elif tag in _ARRAY_NUMBERS:
             at += 8
         else:
-            raise ValueError("invalid element of an array")
+            raise ValueError("invalid array element")
     return at
 
 

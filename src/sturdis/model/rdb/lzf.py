@@ -36,13 +36,13 @@ def decompress(data: bytes, size: int) -> bytes:
             at += 1
             start = len(output) - distance
             if start < 0:
-                raise ValueError("damaged LZF data: a reference before its start")
+                raise ValueError("damaged LZF data: invalid back reference")
             if length <= distance:
                 output += output[start : start + length]
             else:  # the copy overlaps itself
                 output += (output[start:] * (length // distance + 1))[:length]
     except IndexError:
-        raise ValueError("damaged LZF data: it ends early") from None
+        raise ValueError("damaged LZF data: unexpected end of input") from None
     if at != end or len(output) != size:
-        raise ValueError("damaged LZF data: another size than stated")
+        raise ValueError("damaged LZF data: size mismatch")
     return bytes(output)

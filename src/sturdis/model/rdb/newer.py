@@ -25,7 +25,7 @@ def by_format(format_: Format | None) -> str:
     if format_ is None or not layouts.is_newer(format_):
         return ""
     newest = Format(format_.magic, layouts.NEWEST[format_.magic])
-    return f"its format is {format_}, and Sturdis reads up to {newest}"
+    return f"its format is {format_}, but Sturdis only supports formats up to {newest}"
 
 
 def by_records(data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum: bool) -> str:
@@ -50,7 +50,7 @@ def by_records(data: Data, unknown: Sequence[UnknownTypeError], *, has_checksum:
 
 def describe(error: UnknownTypeError) -> str:
     """Return one line that names an unknown record."""
-    return f"it holds a record of the {error.why} at byte {error.type_at}"
+    return f"it contains a record of {error.why} at byte {error.type_at}"
 
 
 def _is_opcode_or_encoded_key(data: Data, at: int) -> bool:

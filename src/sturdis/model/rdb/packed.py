@@ -23,11 +23,11 @@ def intset(data: bytes) -> list[bytes]:
     width = int.from_bytes(data[:4], "little")
     size = len(data) - _INTSET_HEADER
     if width not in _INTSET_WIDTHS or int.from_bytes(data[4:8], "little") * width != size:
-        raise ValueError("damaged intset: another size than stated")
+        raise ValueError("damaged intset: size mismatch")
     offsets = range(_INTSET_HEADER, len(data), width)
     members = [int.from_bytes(data[at : at + width], "little", signed=True) for at in offsets]
     if any(member >= following for member, following in pairwise(members)):
-        raise ValueError("damaged intset: not in order")
+        raise ValueError("damaged intset: members are out of order")
     return [b"%d" % member for member in members]
 
 
@@ -55,7 +55,7 @@ def listpack(data: bytes) -> list[bytes]:
         else:
             stated, at = _size_behind(data, at, size)
         if stated != size:
-            raise ValueError("damaged listpack: an entry of another size than stated")
+            raise ValueError("damaged listpack: entry size mismatch")
         entries.append(entry)
     _require_count(at == end, len(entries), data[4:6], "listpack")
     return entries
@@ -106,7 +106,7 @@ def ziplist(data: bytes) -> list[bytes]:
         if stated == 0xFE:  # noqa: PLR2004  the size follows in four bytes
             stated, at = int.from_bytes(data[at : at + 4], "little"), at + 4
         if stated != previous:
-            raise ValueError("damaged ziplist: an entry of another size than stated")
+            raise ValueError("damaged ziplist: entry size mismatch")
         entry, at = _ziplist_entry(data, at)
         entries.append(entry)
         previous = at - start
@@ -154,7 +154,7 @@ def zipmap(data: bytes) -> list[bytes]:
         entries.append(data[at : at + size])
         at += size + unused
     if at != len(data) - 1 or (data[0] < _ZIPMAP_LONG and len(entries) != 2 * data[0]):
-        raise ValueError("damaged zipmap: another number of entries than stated")
+        raise ValueError("damaged zipmap: entry count mismatch")
     return entries
 
 
@@ -164,9 +164,9 @@ _ZIPMAP_LONG = 254
 
 def _require_frame(data: bytes, header: int, name: str) -> None:
     if len(data) <= header or data[-1] != _END or int.from_bytes(data[:4], "little") != len(data):
-        raise ValueError(f"damaged {name}: another size than stated")
+        raise ValueError(f"damaged {name}: size mismatch")
 
 
 def _require_count(ends_right: bool, count: int, stated: bytes, name: str) -> None:  # noqa: FBT001  a check, no option
     if not ends_right or int.from_bytes(stated, "little") not in {count, _UNCOUNTED}:
-        raise ValueError(f"damaged {name}: another number of entries than stated")
+        raise ValueError(f"damaged {name}: entry count mismatch")

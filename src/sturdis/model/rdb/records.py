@@ -133,13 +133,13 @@ class Reader:
             else:
                 record = self._opcode(start, kind, at)
         except IndexError:
-            raise RecordError(start, "the file ends inside a record", key) from None
+            raise RecordError(start, "the file ends in the middle of a record", key) from None
         except RecordError:
             raise
         except ValueError as error:
             raise RecordError(start, str(error), key) from None
         if record.end > len(data):
-            raise RecordError(start, "the file ends inside a record", key)
+            raise RecordError(start, "the file ends in the middle of a record", key)
         if kind == STRING and data[start : record.end] == _ZEROS:
             raise RecordError(start, "zero bytes")
         return record
@@ -160,7 +160,7 @@ class Reader:
         if record is None:
             raise UnknownTypeError(start, f"unknown type {kind}", type_at=at - 1)
         if at - 1 > start:
-            raise ValueError("an expiry without a key")
+            raise ValueError("an expiration time has no key")
         return record
 
     def _known_opcode(self, start: int, kind: int, at: int) -> Record | None:

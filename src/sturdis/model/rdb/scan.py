@@ -66,7 +66,9 @@ _SEARCHED = 100
 
 def _require_no_records(reader: Reader, suspect: Record) -> None:
     if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - 9):
-        raise RecordError(suspect.start, "other keys stand in its value", suspect.key)
+        raise RecordError(
+            suspect.start, "its value contains the records of other keys", suspect.key
+        )
 
 
 def _holds_records(reader: Reader, record: Record) -> bool:
@@ -101,11 +103,11 @@ def _read_valid(reader: Reader, at: int) -> Record:
         elements = values.validate(reader.data, record)
         if damage.holds_zeros(reader.data, record):
             end = record.end if record.kind == records.STRING else None
-            raise RecordError(at, "the value holds a sector of zeros", record.key, end)
+            raise RecordError(at, "the value contains a zeroed disk sector", record.key, end)
         if damage.is_suspect(record.key, elements):
             return record._replace(suspect=True)
     elif record.kind == records.EOF and not checksum.is_end(reader.data, record.end):
-        raise RecordError(at, "data follows the end of the RDB")
+        raise RecordError(at, "unexpected data after the end of the RDB")
     return record
 
 

@@ -66,7 +66,7 @@ def skip_hash(
 
 def _template(templates: Mapping[int, Fields], number: int) -> Fields:
     if number not in templates:
-        raise ValueError("the template of the hash is lost")
+        raise ValueError("the hash's template is missing")
     return templates[number]
 
 

@@ -98,10 +98,10 @@ def validate(data: Data, record: Record) -> list[bytes]:
     except (IndexError, ValueError) as error:
         raise RecordError(record.start, str(error), record.key) from None
     if not compared and record.kind not in _MAY_BE_EMPTY:
-        raise RecordError(record.start, "it has no element", record.key)
+        raise RecordError(record.start, "the value has no elements", record.key)
     step = _UNIQUE.get(record.kind)
     if step is not None:
         unique = compared[::step]
         if len(set(unique)) != len(unique) or len(compared) % step:
-            raise RecordError(record.start, "an element occurs twice", record.key)
+            raise RecordError(record.start, "the value contains a duplicate element", record.key)
     return compared
