@@ -2,6 +2,7 @@
 
 import functools
 import sys
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import plan_screen, screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
@@ -24,6 +26,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import WaitingLine
 from sturdis.cli.shared.terminal import is_terminal, paint
 from sturdis.errors import CHECK_FAILED, OK, UsageError
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
     from sturdis.deploy.apply.plan import Plan, Step
@@ -40,11 +43,15 @@ COLOURS = {"create": "green"} | dict.fromkeys(
 @spec_option()
 @current_context_option
 @namespace_option
-@click.option("--adopt", is_flag=True, help="Take over existing objects and their volume claim.")
+@click.option(
+    "--adopt",
+    is_flag=True,
+    help="Take over existing objects that Sturdis did not create, including their volume.",
+)
 @click.option(
     "--prepare",
     is_flag=True,
-    help="Only prepare the servers for a change that GitOps will apply.",
+    help="Only prepare the running servers for a change that Argo CD or Flux will apply.",
 )
 @dry_run_option
 @yes_option
@@ -53,8 +60,9 @@ COLOURS = {"create": "green"} | dict.fromkeys(
     "seconds",
     type=Seconds(min=0),
     metavar="SECONDS",
-    help="Timeout for readiness; 0 does not wait (default: the startup budget plus 120s). "
-    "A new proxy is always awaited before clients are sent to it: this long, or else 180s.",
+    help="How long to wait for the deployment to become ready; 0 does not wait (default: the "
+    "startup timeout plus 120s). Sturdis always waits for a new proxy before sending clients "
+    "to it, for this long or otherwise for 180s.",
 )
 @json_option
 @click.pass_obj
@@ -70,9 +78,10 @@ def command(
     yes: bool,
     seconds: float | None,
 ) -> int:
-    """Deploy the spec to Kubernetes, and wait until ready.
+    """Deploy Redis to Kubernetes and wait until it is ready.
 
-    Shows the plan and asks before it changes anything. A second run changes nothing.
+    Compares sturdis.yaml with the cluster, shows a plan, and asks for confirmation before making
+    changes. It is safe to run again: objects that are up to date are left alone.
     """
     from sturdis.deploy.apply import run
     from sturdis.model.spec import load
@@ -119,8 +128,9 @@ def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
         raise UsageError(
             "usage",
             f"{namespace} is a system namespace",
-            why="the deployment's Pod Security labels would keep the pods there from restarting",
-            do="name another namespace with -n",
+            why="the deployment's Pod Security labels would prevent the system pods from "
+            "restarting",
+            do="pass another namespace to -n",
         )
     return spec if namespace is None else structs.replace(spec, namespace=namespace)
 
@@ -146,16 +156,18 @@ class _ApplyProgress:
             UsageError: `usage.not_agreed`.
         """
         for warning in plan.warnings:
-            self.output.warning(warning)
+            plan_screen.warn(self.output, warning)
         if not self.output.json or not self.dry_run:
-            self.output.text(_plan_text(self.spec, plan), err=not self.dry_run)
+            ending = plan_screen.DRY_RUN if self.dry_run else ""
+            text = screen.sections(_plan_text(self.spec, plan), ending)
+            self.output.text(text, err=not self.dry_run)
         self.plan = plan
         if self.dry_run:
             return False
         # A script that only creates objects need not pass --yes.
         yes = self.yes or not plan.changing or (plan.only_creates and not cli_output.can_ask())
-        do = self._rerun_command(plan, "--yes")
-        cli_output.ask("Apply it?", yes=yes, refused="nothing was applied", do=do)
+        do = f"apply the plan without being asked:\n  {self._rerun_command(plan, '--yes')}"
+        cli_output.ask("Apply this plan?", yes=yes, refused="nothing was applied", do=do)
         self.agreed = True
         return True
 
@@ -166,7 +178,7 @@ class _ApplyProgress:
     def done(self, step: "Step") -> None:
         """Print a step that is done."""
         self.applied.append(step)
-        self.output.aside(f"done      {step.action.value} {step.ref}")
+        self.output.aside(plan_screen.step_done(step))
 
     def interrupted(self) -> None:
         """Print what is done already, and how to continue."""
@@ -175,75 +187,102 @@ class _ApplyProgress:
         again = self._rerun_command(self.plan)
         if len(self.applied) < len(self.plan.changing):
             step = self.plan.changing[len(self.applied)]
-            self.output.aside(
-                f"interrupted during {step.action.value} {step.ref}, which may be half done; the "
-                f"steps listed above are complete\n  {again}\n    continues from there"
+            purpose = (
+                f'Interrupted during the step "{step.action.value} {step.ref}", which may be '
+                "incomplete. The steps listed above are done. Continue from there:"
             )
+            self.output.aside(screen.suggestion(purpose, again))
             return
-        self.output.aside(
-            "everything is applied, and the rollout continues; to watch it:\n"
-            f"  {self.plan.commands.kubectl('get', 'pods,pvc,events')}\n  {again}"
-        )
+        purpose = "All changes were applied, and the rollout continues in the cluster. Follow it:"
+        watch = self.plan.commands.kubectl("get", "pods,pvc,events")
+        self.output.aside(screen.suggestion(purpose, watch, again))
 
 
 def _plan_text(spec: "Spec", plan: "Plan") -> str:
     if not plan.steps:
-        return "nothing to prepare"
+        return screen.headline("Nothing to prepare")
     if not plan.changing:
-        return f"nothing to change: {len(plan.steps)} objects are as in the spec" + _kept(plan)
-    head = f"plan for namespace {spec.namespace} ({plan.commands.kubectl()}):"
-    return "\n".join(filter(None, (head, *map(_step_text, plan.steps), plan.downtime)))
+        current = counted(len(plan.steps), "object is", "objects are")
+        noted = [step for step in plan.steps if step.note]
+        headline = screen.headline(f"Nothing to change: {current} up to date")
+        return screen.sections(headline, _steps_table(noted))
+    return screen.sections(
+        plan_screen.title(spec.namespace, plan.commands),
+        _steps_table(plan.steps),
+        *(_changes_text(step) for step in plan.steps if step.changes),
+        plan.downtime and screen.paragraph(f"Downtime: {plan.downtime}."),
+    )
 
 
-def _kept(plan: "Plan") -> str:
-    return "".join(f"\n{_step_text(step)}" for step in plan.steps if step.note)
+def _steps_table(steps: "Sequence[Step]") -> str:
+    headers = ["Action", "Object", *(["Note"] if any(step.note for step in steps) else [])]
+    rows = (
+        (paint(step.action.value, COLOURS.get(step.action.value, "")), str(step.ref), step.note)
+        for step in steps
+    )
+    return screen.table(headers, (row[: len(headers)] for row in rows))
 
 
-def _step_text(step: "Step") -> str:
-    action = step.action.value
-    label = f"{action:<11}"
-    coloured = paint(label, COLOURS[action], sys.stderr) if action in COLOURS else label
-    lines = [f"  {coloured}{step.ref}" + (f": {step.note}" if step.note else "")]
-    lines += [" " * 15 + line for change in step.changes for line in str(change).splitlines()]
-    return "\n".join(lines)
+def _changes_text(step: "Step") -> str:
+    # Not wrapped, since these are values and diffs.
+    lines = (line for change in step.changes for line in str(change).splitlines())
+    return screen.lines(f"Changes to {step.ref}:", *(screen.INDENT + line for line in lines))
 
 
 def _prepared_text(plan: "Plan") -> str:
     from sturdis.deploy.apply.plan import Action
 
-    verdict = "ready    for the spec"
+    headline = screen.headline("The deployment is prepared for the change", "green")
     if plan.unchecked:
-        verdict = "unknown  whether the new pod will start and serve; see the warnings above"
-    text = f"{verdict}\nnext     render, if you have not yet; then commit and push"
+        doubt = "Could not confirm that the new pod will start and work. See the warnings above."
+        headline = screen.headline(doubt, "yellow")
+    steps = "Next, render the manifests if you have not done so yet, then commit and push them."
     if any(step.action is Action.HAND_OVER for step in plan.steps):
-        text += "; to keep three servers instead, run this again with topology: sentinel"
-    return text
+        steps += " To keep three servers instead, run this command again with topology: sentinel."
+    return screen.sections(headline, screen.paragraph(steps))
 
 
 def _text(spec: "Spec", applied: "Applied") -> str:
-    from sturdis.model.render import network, objects
+    from sturdis.model.render import objects
 
-    commands = applied.plan.commands
-    login = _login(spec, applied)
-    changed = len(applied.plan.changing)
-    what = f"{changed} objects changed" if changed else "nothing changed"
+    commands, count = applied.plan.commands, len(applied.plan.changing)
+    changed = f"{counted(count, 'object') if count else 'Nothing'} changed"
     if not applied.serves:
-        return f"applied  {what}; did not wait\nnext     {commands.kubectl('get', 'pods')}{login}"
+        return screen.sections(
+            screen.headline(f"Applied without waiting for the pods. {changed}."),
+            _login(spec, applied),
+            screen.suggestion("Check whether they are ready:", commands.kubectl("get", "pods")),
+        )
     where = f"{spec.name}.{spec.namespace}.svc:{objects.served_port(spec)}"
-    notes = (network.lost_node_notice(spec), "; ".join(applied.crowded or ()), applied.first_proof)
-    noted = "".join(f"\nnote     {note}" for note in notes if note)
-    return (
-        f"serves   {where}, after {applied.seconds:.1f}s; "
-        f"{what}{login}\nworkers  {commands.sturdis('connect')}\n           prints their connection"
-        f"{noted}\nnext     {commands.sturdis('verify')}{_not_archived(applied)}"
+    color = "yellow" if applied.not_archived else "green"
+    return screen.sections(
+        screen.lines(
+            screen.headline(f"Redis is ready at {where}", color),
+            f"{changed}. The deployment was ready after {applied.seconds:.1f}s.",
+        ),
+        _login(spec, applied),
+        *_problems_and_notes(spec, applied),
+        screen.lines(
+            screen.suggestion(
+                "Print the connection code for your workers:", commands.sturdis("connect")
+            ),
+            screen.suggestion(
+                "Check that the deployment is safe for BullMQ:", commands.sturdis("verify")
+            ),
+        ),
     )
 
 
-def _not_archived(applied: "Applied") -> str:
-    if applied.not_archived is None:
-        return ""
-    why, do = _why_not_archived(applied), applied.not_archived.do
-    return f"\n{paint('problem', 'red')}  nothing is archived: {why}\ndo       {do}"
+def _problems_and_notes(spec: "Spec", applied: "Applied") -> Iterator[str]:
+    from sturdis.model.render import network
+
+    if applied.not_archived:
+        why, fix = _why_not_archived(applied), applied.not_archived.do
+        yield screen.problem("error", "", "nothing is being backed up", why=why, fix=fix)
+    if applied.crowded:
+        yield screen.problem("warning", "", applied.crowded[0], fix=applied.crowded[1])
+    notes = (network.lost_node_notice(spec), applied.first_proof)
+    yield screen.lines(*(screen.advice(note, "Note:") for note in notes if note))
 
 
 def _why_not_archived(applied: "Applied") -> str:
@@ -262,12 +301,14 @@ def _login(spec: "Spec", applied: "Applied") -> str:
 
     if is_terminal(sys.stdout):
         password = applied.secret.passwords[metadata.PASSWORD_KEY]
+        login = "URL", f"redis://:{password}@{objects.client_host(spec)}"
         if metadata.is_replicated(spec) and not metadata.has_proxy(spec):
-            return f"\npassword {password}    (shown this once)"
-        return f"\naddress  redis://:{password}@{objects.client_host(spec)}    (shown this once)"
+            login = "Password", password
+        shown_once = "A password was generated. It is shown only this once:"
+        return screen.lines(shown_once, screen.fields([login], screen.INDENT))
     path = f"jsonpath={{.data.{metadata.PASSWORD_KEY}}}"
     show = applied.plan.commands.kubectl("get", "secret", applied.secret.name, "-o", path)
-    return f"\npassword {show} | base64 -d"
+    return screen.suggestion("A password was generated. Print it:", f"{show} | base64 -d")
 
 
 def _values(spec: "Spec", applied: "Applied") -> dict[str, object]:

@@ -1,6 +1,5 @@
 """`sturdis grow`: grow the volume of a running deployment to the size in its spec."""
 
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import plan_screen, screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import (
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
     "seconds",
     type=Seconds(min=0, min_open=True),
     metavar="SECONDS",
-    help="Timeout for the expansion (default: 600s).",
+    help="How long to wait for the volume to be expanded (default: 600s).",
 )
 @json_option
 @click.pass_obj
@@ -56,11 +56,14 @@ def command(
     yes: bool,
     seconds: float | None,
 ) -> None:
-    """Expand a deployment's volume to the spec's storage.size.
+    """Expand the volumes of a Kubernetes deployment.
 
-    Expands the claims, then re-creates the StatefulSet while its pods keep running. Run it again
-    after an interruption. If Argo CD or Flux manages the StatefulSet, only the claims are expanded,
-    and the remaining steps are printed.
+    Increase storage.size in sturdis.yaml, then run this command. It expands the volume claims
+    (PVCs) and re-creates the StatefulSet while the pods keep running. If it is interrupted, run it
+    again to continue.
+
+    If Argo CD or Flux manages the StatefulSet, only the PVCs are expanded, and the remaining steps
+    are printed.
     """
     from msgspec import structs
 
@@ -106,9 +109,9 @@ class _Deployment:
     """The rendered files that contain the volume size."""
 
     @property
-    def claims_have(self) -> str:
-        """The start of a sentence about the volume claims: `a has` or `a, b have`."""
-        return f"{', '.join(self.claims)} {'have' if self.claims[1:] else 'has'}"
+    def claim_names(self) -> str:
+        """The volume claims, for a sentence: `PVC a` or `PVCs a, b`."""
+        return f"{'PVCs' if self.claims[1:] else 'PVC'} {', '.join(self.claims)}"
 
 
 @dataclass
@@ -128,109 +131,111 @@ class _GrowProgress:
             UsageError: `usage.not_agreed`.
         """
         for warning in growth.warnings:
-            self.output.warning(warning)
+            plan_screen.warn(self.output, warning)
         if self.dry_run and not self.output.json:
-            self.output.text(_plan_text(self.about, growth))
+            self.output.text(screen.sections(_plan_text(self.about, growth), plan_screen.DRY_RUN))
         elif not self.dry_run and not growth.is_done:
             self.output.text(_plan_text(self.about, growth), err=True)
         if self.dry_run:
             return False
-        yes, do = self.yes or not growth.changing, growth.commands.sturdis("grow", "--yes")
-        cli_output.ask("Grow it?", yes=yes, refused="nothing was grown", do=do)
+        yes = self.yes or not growth.changing
+        do = f"expand the volume without being asked:\n  {growth.commands.sturdis('grow', '--yes')}"
+        cli_output.ask("Expand the volume?", yes=yes, refused="nothing was expanded", do=do)
         self.agreed = growth
         return True
 
     def done(self, step: "Step") -> None:
         """Print a step that is done."""
-        self.output.aside(f"done      {step.action.value} {step.ref}")
+        self.output.aside(plan_screen.step_done(step))
 
     def interrupted(self) -> None:
         """Print how to continue, if anything was started."""
         if self.agreed is not None:
             again = self.agreed.commands.sturdis("grow")
-            self.output.aside(f"the pod keeps running as before; to continue:\n  {again}")
+            purpose = "Interrupted. The pod is still running. Continue the expansion:"
+            self.output.aside(screen.suggestion(purpose, again))
 
 
 def _plan_text(deployment: _Deployment, growth: "GrowPlan") -> str:
+    remaining = screen.lines(*_gitops_steps(deployment, growth))
     if growth.is_done:
-        head = f"nothing to do: {deployment.claims_have} {growth.size}"
-        return "\n".join((head, *_gitops_steps(deployment, growth)))
-    head = f"plan for namespace {deployment.spec.namespace} ({growth.commands.kubectl()}):"
-    return "\n".join((head, *_lines(growth), *_gitops_steps(deployment, growth)))
+        size = f"the size of {deployment.claim_names} is already {growth.size}"
+        return screen.sections(screen.headline(f"Nothing to expand: {size}"), remaining)
+    rows = ((paint(action, "yellow"), *rest) for action, *rest in _rows(growth))
+    return screen.sections(
+        plan_screen.title(deployment.spec.namespace, growth.commands),
+        screen.table(("Action", "Object", "Note"), rows),
+        growth.downtime and screen.paragraph(f"Downtime: {growth.downtime}."),
+        remaining,
+    )
 
 
-def _lines(growth: "GrowPlan") -> Iterator[str]:
+def _rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
     for claim in growth.claims:
         change = claim.changes[0]
-        yield _line("grow", f"{claim.ref}: {change.before} → {change.after}")
+        yield "grow", str(claim.ref), f"{change.before} → {change.after}"
     if growth.waits:
-        yield _line("wait", f"until the volume has {growth.size}; the pod keeps running")
+        yield "wait for", "the volume", f"until its size is {growth.size}; the pod keeps running"
     if growth.stateful_set is not None:
         step = growth.stateful_set
-        yield _line(step.action.value, f"{step.ref}: {step.note}")
-    if growth.downtime:
-        yield _line("restart", growth.downtime)
-
-
-def _line(action: str, text: str) -> str:
-    return f"  {paint(f'{action:<11}', 'yellow', sys.stderr)}{text}"
+        yield step.action.value, str(step.ref), step.note
 
 
 def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
-    """Yield what the user has to do where GitOps manages the StatefulSet."""
+    """Yield what the user has to do where GitOps or Helm manages the StatefulSet."""
     if not growth.keeper:
         return
+    orphan = growth.commands.kubectl(
+        "delete", "statefulset", deployment.spec.name, "--cascade=orphan"
+    )
     if growth.helm_release:
-        yield from _helm_steps(deployment, growth)
+        yield screen.suggestion(
+            "Helm cannot change a volume claim template, so it has to re-create the StatefulSet. "
+            "Once the volume is expanded, delete the StatefulSet. The pod keeps running:",
+            orphan,
+        )
+        yield screen.paragraph(
+            f"Then upgrade the release {growth.helm_release} with the value "
+            f"storage.size={growth.size}."
+        )
         return
-    yield _line(
-        "commit", f"{growth.keeper} manages the StatefulSet, so its size must change in Git:"
+    yield screen.suggestion(
+        f"The StatefulSet is managed by {growth.keeper}, so its size must also change in Git. "
+        "Render the manifests:",
+        growth.commands.sturdis("render", "-o", "DIR"),
     )
-    render = growth.commands.sturdis("render", "-o", "DIR")
-    orphan = ("delete", "statefulset", deployment.spec.name, "--cascade=orphan")
-    yield f"{'':13}{render}, and commit what changed:"
-    yield from (f"{'':13}  {path}" for path in deployment.files)
-    yield _line("then", "while its sync fails, because a volume template cannot be changed:")
-    yield f"{'':13}{growth.commands.kubectl(*orphan)}"
-    yield f"{'':13}and sync again; the pod keeps running, and the new StatefulSet adopts it"
-
-
-def _helm_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
-    """Yield what the user has to do where Helm manages the StatefulSet."""
-    orphan = ("delete", "statefulset", deployment.spec.name, "--cascade=orphan")
-    yield _line(
-        "then", "Helm cannot change a volume template, so let it create the StatefulSet again:"
+    yield "Commit the files that changed:"
+    yield screen.bullets(deployment.files)
+    yield screen.suggestion(
+        "The sync will fail, because a volume claim template cannot be changed. When it does, "
+        "delete the StatefulSet. The pod keeps running:",
+        orphan,
     )
-    yield f"{'':13}{growth.commands.kubectl(*orphan)}"
-    yield (
-        f"{'':13}and upgrade the release {growth.helm_release} with the value "
-        f"storage.size={growth.size}; the pod keeps running"
-    )
+    yield "Then sync again. The new StatefulSet adopts the pod."
 
 
 def _text(deployment: _Deployment, grown: "Grown") -> str:
     growth = grown.growth
     if growth.is_done:
         return _plan_text(deployment, growth)
-    after = f"after {grown.seconds:.1f}s{_pod_note(deployment, grown)}"
-    lines = [f"grown    {deployment.claims_have} {growth.size}, {after}"]
+    headline = f"Expanded {deployment.claim_names} to {growth.size} in {grown.seconds:.1f}s"
     if growth.keeper and growth.helm_release:
-        lines.append("next     upgrade the release, as shown above")
+        following = "Next, upgrade the Helm release as described above."
     elif growth.keeper:
-        lines.append("next     commit the size, as shown above")
+        following = "Next, commit the new size as described above."
     else:
-        lines.append(f"next     {growth.commands.sturdis('verify')}")
-    return "\n".join(lines)
+        following = screen.suggestion("Check the deployment:", growth.commands.sturdis("verify"))
+    result = screen.lines(screen.headline(headline, "green"), _pod_note(deployment, grown))
+    return screen.sections(result, following)
 
 
 def _pod_note(about: _Deployment, grown: "Grown") -> str:
     if grown.ran_on is None:
         return ""
     if about.claims[1:]:
-        return "; all pods kept running" if grown.ran_on else "; a pod was replaced meanwhile"
-    return (
-        f"; pod {about.spec.name}-0 {'kept running' if grown.ran_on else 'was replaced meanwhile'}"
-    )
+        return "All pods kept running." if grown.ran_on else "A pod was replaced in the meantime."
+    outcome = "kept running" if grown.ran_on else "was replaced in the meantime"
+    return f"Pod {about.spec.name}-0 {outcome}."
 
 
 def _values(deployment: _Deployment, grown: "Grown") -> dict[str, object]:

@@ -9,12 +9,14 @@ import click
 
 from sturdis import errors
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import plan_screen, screen
 from sturdis.cli.shared.help import FoldingCommand
 from sturdis.cli.shared.options import json_option, spec_option, typed_spec
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import UsageError
 from sturdis.text.pasteable import wrapped
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -36,26 +38,33 @@ COMMENT_WIDTH = 98
     "folder",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Folder to write into (default: the current one).",
+    help="Directory to write the files to (default: the current directory).",
 )
 @click.option(
     "--check",
     "--dry-run",
     "check",
     is_flag=True,
-    help="Write nothing; show the diff, and exit with 1 if there is one.",
+    help="Show a diff instead of writing files, and exit with code 1 if anything would change.",
 )
-@click.option("--stdout", is_flag=True, help="Print the manifests, for kubectl apply -f -.")
+@click.option(
+    "--stdout",
+    is_flag=True,
+    help="Print the manifests instead of writing files, for example to pipe them to kubectl.",
+)
 @click.option("--helm", is_flag=True, help="Write a Helm chart to charts/NAME.")
 @click.option(
     "--as",
     "form",
     type=click.Choice(["compose", "operator", "dragonfly"]),
-    help="Print a Compose file (with -o: write compose.yaml), or the custom resources for "
-    "redis-operator or dragonfly-operator.",
+    help="Print a Compose file (or write compose.yaml, with -o), or print the custom resources "
+    "for redis-operator or dragonfly-operator.",
 )
 @click.option(
-    "-y", "--yes", is_flag=True, help="Overwrite edited files, and accept the problems shown."
+    "-y",
+    "--yes",
+    is_flag=True,
+    help="Do not ask before overwriting edited files or writing despite the problems shown.",
 )
 @json_option
 @click.pass_obj
@@ -72,8 +81,9 @@ def command(
 ) -> int:
     """Write Kubernetes manifests, a Helm chart or a Compose file.
 
-    By default: a Kustomize base, an overlay for each environment and an Argo CD Application, in
-    apps/infrastructure. --env selects the environment that is deployed or printed.
+    By default, writes a Kustomize base, an overlay for each environment and an Argo CD Application
+    to apps/infrastructure, based on sturdis.yaml. Use --env to select the environment that is
+    deployed or printed.
     """
     from sturdis.deploy.gitops import run
 
@@ -112,22 +122,43 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
         output.value(_values(plan))
         return errors.CHECK_FAILED if check and plan.changes else errors.OK
     for warning in plan.warnings:
-        output.warning(warning)
+        plan_screen.warn(output, warning)
     if check:
         for warning in (*plan.problems, *plan.notes):
-            output.warning(warning)
-    text = "\n".join(tree.difference(plan)) if check else str(plan)
-    output.text(text or f"{plan.folder} is up to date")
-    return errors.CHECK_FAILED if check and plan.changes else errors.OK
+            plan_screen.warn(output, warning)
+    text = "\n".join(tree.difference(plan)) if check else _written_text(plan)
+    where = "The current directory" if plan.folder == "." else plan.folder
+    output.text(text or screen.headline(f"{where} is up to date", "green"))
+    if check and plan.changes:
+        output.aside(plan_screen.DRY_RUN)
+        return errors.CHECK_FAILED
+    return errors.OK
+
+
+def _written_text(plan: "RenderPlan") -> str:
+    """Return what was written, with the accepted problems; empty if there is nothing to report."""
+    rows = [
+        (change.change.value + (" (edits lost)" if change.edited else ""), change.path)
+        for change in plan.changes
+        if change.path != plan.sums_path
+    ]
+    where = "the current directory" if plan.folder == "." else plan.folder
+    headline = f"Updated {counted(len(rows), 'file')} in {where}"
+    return screen.sections(
+        screen.headline(headline, "green") if rows else "",
+        screen.table(("Change", "File"), rows),
+        *(plan_screen.message("problem", problem) for problem in plan.problems),
+        screen.lines(*(screen.advice(note, "Note:") for note in plan.notes)),
+    )
 
 
 def _refuse_together(printing: str, given: "Mapping[str, bool]") -> None:
     if other := next((option for option, is_given in given.items() if is_given), None):
         raise UsageError(
             "usage",
-            f"{other} and {printing} exclude each other",
-            why=f"{printing} selects another output",
-            do="leave one of them out",
+            f"{other} cannot be combined with {printing}",
+            why=f"{printing} selects a different kind of output",
+            do="remove one of the two options",
         )
 
 
@@ -156,7 +187,7 @@ def _print_compose(output: Output, spec: "Spec", environment: str | None) -> Non
     else:
         output.text(compose.text(spec, environment).removesuffix("\n"))
     for warning in compose.warnings(spec):
-        output.warning(warning)
+        plan_screen.warn(output, warning)
 
 
 def _print_resources(output: Output, resources: "OperatorResources") -> None:
@@ -180,24 +211,28 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
     Raises:
         UsageError: `usage.not_agreed`.
     """
-    edited = (f"edited   {path}    the edits would be lost" for path in plan.edited)
-    output.text("\n".join((*edited, *(f"problem  {one}" for one in plan.problems))), err=True)
+    edited = screen.lines(
+        "These files were edited by hand, and the edits would be lost:", screen.bullets(plan.edited)
+    )
+    problems = (plan_screen.message("problem", problem, sys.stderr) for problem in plan.problems)
+    output.text(screen.sections(edited if plan.edited else "", *problems), err=True)
     if plan.problems:
         cli_output.ask(
-            "Write it anyway?",
+            "Write the files anyway?",
             yes=yes,
-            refused="nothing was written: a deployed server could lose its data or clients",
+            refused="nothing was written, because a deployed server could lose its data or clients",
             problems=plan.problems if output.json else (),  # else they stand just above
-            do="do as the problem says, or undo the change; if nothing is deployed "
-            "yet, or the change is intended, repeat the command with --yes",
+            do="fix the problem or undo your change. If nothing is deployed yet, or the change is "
+            "intended, run the command again with --yes",
         )
         return
-    count = "1 file was" if len(plan.edited) == 1 else f"{len(plan.edited)} files were"
+    count = counted(len(plan.edited), "file was", "files were")
     cli_output.ask(
         "Overwrite the edited files?",
         yes=yes,
-        refused=f"nothing was written: {count} edited by hand",
-        do="make the change in the spec, or move the files away, or repeat the command with --yes",
+        refused=f"nothing was written, because {count} edited by hand",
+        do="make the change in sturdis.yaml instead, or move the files elsewhere. To overwrite "
+        "them, run the command again with --yes",
     )
 
 

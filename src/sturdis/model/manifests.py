@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from sturdis.text.units import shortened
+from sturdis.text.units import counted, shortened
 
 Manifest = dict[str, Any]
 """A Kubernetes object as plain values."""
@@ -337,7 +337,7 @@ HARMLESS = frozenset({
 DIGEST = re.compile(r"[0-9a-f]{40,}")
 
 HIDDEN = "(not shown: it may contain a password)"
-OF_OTHERS = "(not shown: others wrote it)"
+OF_OTHERS = "(not shown: it was set by another tool)"
 
 
 class Change(Struct, frozen=True):
@@ -355,7 +355,7 @@ class Change(Struct, frozen=True):
             return f"{self.path}: {self.before} → {self.after}"
         shown = self.lines[:LINES_SHOWN]
         more = len(self.lines) - len(shown)
-        rest = (f"… and {more} more lines",) if more else ()
+        rest = (f"… and {counted(more, 'more line')}",) if more else ()
         return "\n".join((f"{self.path}:", *(f"  {line}" for line in (*shown, *rest))))
 
 

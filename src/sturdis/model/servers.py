@@ -286,8 +286,7 @@ def choose(offers: Iterable[Offer]) -> Offer:
                 raise ServerError(
                     "server.too_old",
                     f"{server} at {server.path} is too old",
-                    why="Sturdis needs the multi-part append-only file, which was added in Redis "
-                    "7.0",
+                    why="Sturdis needs the multi-part append-only file, added in Redis 7.0",
                     do="pass Redis 7.0 or newer, or any version of Valkey, to --server",
                 )
             return offer
@@ -299,8 +298,7 @@ def choose(offers: Iterable[Offer]) -> Offer:
     raise ServerError(
         "server.missing",
         "cannot find a suitable Redis or Valkey binary",
-        why="; ".join(rejected)
-        or "there is none on PATH, and the embedded server is not available for this platform",
+        why="; ".join(rejected) or "none is on PATH, and this platform has no embedded server",
         do="install redis-server (Debian: apt install redis-server; Alpine: apk add redis; "
         "macOS: brew install redis), or specify a binary with --server PATH",
     )
@@ -324,8 +322,7 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
     raise DataError(
         "data.newer_server",
         f"{server} cannot read the data that {record.server} wrote in this directory",
-        why="the append-only file's base snapshot is in the format of a newer version or a "
-        "different product",
+        why="the append-only file is in the format of a newer version or a different product",
         do=f"specify {record.server} or a newer version of {record.server.product}:\n"
         f"  {sturdis()} up --server PATH",
     )
@@ -470,9 +467,7 @@ class Defect(Struct, frozen=True):
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
-_TORN = (
-    "if a crash interrupts a transaction, all later writes are lost at the second restart after it"
-)
+_TORN = "if a crash interrupts a transaction, the second restart after it loses all later writes"
 _GUARD = f"use the Compose file or the manifests from `{sturdis()} render`"
 
 TORN_FIXED = Release("valkey", (9, 1, 2))
@@ -487,7 +482,8 @@ DEFECTS: Sequence[Defect] = (
     ),
     Defect(
         "valkey", (8, 0, 1), None,
-        "WAITAOF returns before the fsync has finished", "use appendfsync always if writes must be on disk",
+        "WAITAOF returns before the fsync has finished",
+        "use appendfsync always if writes must be on disk",
         "redis#13793", costs_jobs=False,
     ),
     Defect(

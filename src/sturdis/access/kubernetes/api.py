@@ -323,9 +323,11 @@ def connect(
     if not re.fullmatch(forms.DNS_LABEL, namespace):
         raise UsageError(
             "usage",
-            f"{namespace!r} is not a valid name for a namespace",
-            why="it must be a DNS label: lower-case letters, digits and inner hyphens, at most 63",
-            do=f"{Commands(context=request.context).kubectl('get', 'namespaces')}    lists them",
+            f"{namespace!r} is not a valid namespace name",
+            why="it must be a DNS label: up to 63 lowercase letters, digits and hyphens, with no "
+            "hyphen at the start or end",
+            do="list the namespaces:\n"
+            f"  {Commands(context=request.context).kubectl('get', 'namespaces')}",
         )
     with Cluster(request.context, commands) as cluster:
         spec = msgspec.structs.replace(spec, namespace=namespace)

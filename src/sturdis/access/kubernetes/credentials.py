@@ -105,7 +105,9 @@ def _token_in_file(user: UserEntry) -> str:
 def _bearer(token: str) -> str:
     token = token.strip()
     if not (token.isascii() and token.isprintable()):  # the HTTP library's error would quote it
-        raise unusable("the token has a line break or another character that HTTP does not allow")
+        raise unusable(
+            "the token contains a line break or another character that HTTP does not allow"
+        )
     return f"Bearer {token}" if token else ""
 
 
@@ -132,9 +134,9 @@ def _run_plugin(plugin: ExecPlugin, cluster: ClusterEntry) -> bytes:
         raise _failed(plugin, f"was not found\n{plugin.install_hint}".strip()) from error
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise _failed(plugin, f"cannot be run: {reason}") from error
+        raise _failed(plugin, f"could not be started: {reason}") from error
     if process.returncode:
-        raise _failed(plugin, f"exited with status {process.returncode}")
+        raise _failed(plugin, f"exited with code {process.returncode}")
     return process.stdout
 
 
@@ -181,10 +183,12 @@ def _parse_output(plugin: ExecPlugin, output: bytes) -> Credentials:
     try:
         status = _DECODER.decode(output).status
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise _failed(plugin, f"printed no ExecCredential: {error}") from None
+        raise _failed(plugin, f"did not print a valid ExecCredential: {error}") from None
     certificate, key = status.client_certificate_data, status.client_key_data
     if bool(certificate) != bool(key):
-        raise _failed(plugin, "returned only one of a certificate and its key")
+        raise _failed(
+            plugin, "returned a certificate without a key, or a key without a certificate"
+        )
     if not (status.token or certificate):
         raise _failed(plugin, "returned neither a token nor a certificate")
     return Credentials(
@@ -195,4 +199,4 @@ def _parse_output(plugin: ExecPlugin, output: bytes) -> Credentials:
 
 
 def _failed(plugin: ExecPlugin, what: str) -> ClusterError:
-    return unusable(f"logging in: the exec plugin {plugin.command} {what}")
+    return unusable(f"cannot log in: the exec plugin {plugin.command} {what}")

@@ -34,8 +34,8 @@ def unreachable(server: str, error: Exception, commands: Commands) -> ClusterErr
         "cluster.unreachable",
         f"cannot reach the API server {server}",
         why=_cause(error),
-        do=f"{commands.kubectl('cluster-info', namespace='')}    tests the connection; --context "
-        "CTX selects another cluster",
+        do="select another cluster with --context CTX, or test the connection:\n"
+        f"  {commands.kubectl('cluster-info', namespace='')}",
     )
 
 
@@ -43,9 +43,9 @@ def lost(server: str, error: Exception) -> ClusterError:
     """Return the error that the connection broke, or an answer did not arrive."""
     return ClusterError(
         "cluster.lost",
-        f"the API server {server} did not complete its answer",
+        f"the API server {server} did not send a complete response",
         why=_cause(error),
-        do="try again: what was already applied is not applied twice",
+        do="try again. Changes that were already applied are not applied twice",
     )
 
 
@@ -65,10 +65,10 @@ def refused(
     if status == DENIED:
         return ClusterError(
             "cluster.denied",
-            "the API server does not accept the credentials of this context",
+            "the API server rejected the credentials for this context",
             why=message,
-            do="log in to the cluster again; "
-            f"{commands.kubectl('auth', 'whoami', namespace='')}    shows your user",
+            do="log in to the cluster again, then check which user you are:\n"
+            f"  {commands.kubectl('auth', 'whoami', namespace='')}",
         )
     if status == FORBIDDEN and " cannot " in message:
         return _forbidden(message, verb, what, commands)
@@ -80,7 +80,7 @@ def refused(
         "cluster.refused",
         f"the API server refused to {verb} {what}",
         why=_causes(answer) or message,
-        do="fix that in the spec or in the cluster, and try again",
+        do="fix the problem in sturdis.yaml or in the cluster, then try again",
     )
 
 
@@ -101,15 +101,15 @@ def retry_after(response: httpx2.Response, until: float) -> int | None:
 def can_i(verb: str, kind: Kind, namespace: str, commands: Commands) -> str:
     """Return advice to check a permission with `kubectl auth can-i`, and to ask for it."""
     check = commands.kubectl("auth", "can-i", verb, kind.resource, namespace=namespace)
-    return f"{check}    checks this right; ask the cluster's administrator for it"
+    return f"ask your cluster administrator for this permission. To check it, run:\n  {check}"
 
 
 def _forbidden(message: str, verb: str, what: Ref | str, commands: Commands) -> ClusterError:
-    do = f"{commands.kubectl('auth', 'can-i', '--list')}    shows what the user may do"
+    do = f"list your permissions:\n  {commands.kubectl('auth', 'can-i', '--list')}"
     if isinstance(what, Ref):
         do = can_i(verb, what.kind, what.namespace, commands)
     return ClusterError(
-        "cluster.forbidden", f"the user of this context may not {verb} {what}", why=message, do=do
+        "cluster.forbidden", f"you do not have permission to {verb} {what}", why=message, do=do
     )
 
 
@@ -121,12 +121,16 @@ def _not_found(
         create = commands.kubectl("create", "namespace", what.namespace, namespace="")
         return ClusterError(
             "cluster.not_found",
-            f"namespace {what.namespace} does not exist, and {what} would be in it",
+            f"namespace {what.namespace}, which {what} needs, does not exist",
             why=message,
-            do=f"{create}    or ask the cluster's administrator for it; then try again",
+            do="create the namespace, or ask your cluster administrator to, then try again:\n"
+            f"  {create}",
         )
     return ClusterError(
-        "cluster.not_found", f"{what} does not exist", why=message, do=commands.sturdis("apply")
+        "cluster.not_found",
+        f"{what} does not exist",
+        why=message,
+        do=f"create the deployment:\n  {commands.sturdis('apply')}",
     )
 
 
@@ -135,7 +139,7 @@ def _conflict(answer: Mapping[str, Any], what: Ref | str, commands: Commands) ->
     if not causes:
         return ClusterError(
             "cluster.conflict",
-            f"{what} has been changed in the meantime",
+            f"{what} was modified while this command was running",
             why=str(answer.get("message", "")),
             do="run the same command again",
         )
@@ -143,16 +147,17 @@ def _conflict(answer: Mapping[str, Any], what: Ref | str, commands: Commands) ->
     if str(what).startswith("service/") and all(field.endswith(MOVED) for field in fields):
         return ClusterError(
             "cluster.conflict",
-            f"{what} was led to another server",
-            why="sturdis migrate has moved its clients there, and the server here refuses writes",
-            do=f"leave it, or take the move back with {sturdis()} migrate … --abort",
+            f"{what} now points to another server",
+            why="`sturdis migrate` moved its clients there, and the old server rejects writes",
+            do=f"leave the Service as it is, or undo the migration with `{sturdis()} migrate … "
+            "--abort`",
         )
     return ClusterError(
         "cluster.conflict",
-        f"fields of {what} are managed by someone else",
+        f"some fields of {what} are managed by another tool",
         why=joined(fields, CONFLICTS_SHOWN),
-        do=f"{commands.sturdis('apply', '--adopt')}    takes them over; or revert the changes "
-        "there",
+        do="revert the changes made with that tool, or take over the fields:\n"
+        f"  {commands.sturdis('apply', '--adopt')}",
     )
 
 
@@ -179,9 +184,11 @@ def _cause(error: Exception) -> str:
     if text:
         return text
     if isinstance(error, httpx2.ConnectTimeout):
-        return "no connection in time"
+        return "the connection timed out"
     return (
-        "no answer in time" if isinstance(error, httpx2.TimeoutException) else type(error).__name__
+        "the request timed out"
+        if isinstance(error, httpx2.TimeoutException)
+        else type(error).__name__
     )
 
 

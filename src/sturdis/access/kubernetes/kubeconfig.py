@@ -60,7 +60,7 @@ def load(context: str | None) -> Selection:
     merged = _merged(files)
     name = merged["current-context"] if context is None else context
     if not name and context is None:
-        raise _no_cluster(f"{_configured_path()} names no current context")
+        raise _no_cluster(f"{_configured_path()} does not set a current context")
     if name not in merged["contexts"]:
         raise _unknown_context(name, list(merged["contexts"]))
     chosen = _entry(merged, "context", name, ContextEntry)
@@ -69,7 +69,9 @@ def load(context: str | None) -> Selection:
         cluster = msgspec.structs.replace(cluster, server=f"http://{cluster.server}")
     user = _entry(merged, "user", chosen.user, UserEntry) if chosen.user else UserEntry()
     if user.token and (user.username or user.password):
-        raise unusable(f"user {chosen.user} has both a token and a username; only one is allowed")
+        raise unusable(
+            f"user {chosen.user} has both a token and a username, but only one is allowed"
+        )
     logger.debug("kubeconfig: %s, context %s, server %s", _configured_path(), name, cluster.server)
     return Selection(name, cluster, user, chosen.namespace)
 
@@ -123,9 +125,10 @@ def unusable(why: str) -> ClusterError:
     """Return the error that the kubeconfig cannot be used."""
     return ClusterError(
         "cluster.kubeconfig",
-        "the kubeconfig cannot be used",
+        "cannot use the kubeconfig",
         why=why,
-        do="kubectl config view    shows it; --context CTX selects another context",
+        do="select another context with --context CTX, or check the kubeconfig:\n"
+        "  kubectl config view",
     )
 
 
@@ -180,7 +183,7 @@ def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) ->
     """Decode a named entry. As in kubectl, only the entries in use are validated."""
     if name not in merged[f"{kind}s"]:
         raise unusable(
-            f"the context names the {kind} {name}, which {_configured_path()} does not define"
+            f"the context refers to the {kind} {name}, which is not defined in {_configured_path()}"
         )
     section = _normalise(merged[f"{kind}s"][name])
     try:
@@ -189,8 +192,10 @@ def _entry(merged: dict[str, Any], kind: str, name: str, model: type[_Entry]) ->
         raise unusable(f"{kind} {name}: {error}") from error
     for key in section.keys() - set(model.__struct_encode_fields__):
         if _IDENTITY_OR_ROUTE.search(key):
-            hint = "; use an exec plugin, such as kubelogin" if key == "auth-provider" else ""
-            raise unusable(f"{kind} {name} has the key {key}, which is not supported{hint}")
+            hint = (
+                ". Use an exec plugin such as kubelogin instead" if key == "auth-provider" else ""
+            )
+            raise unusable(f"{kind} {name} uses the unsupported key {key}{hint}")
     return entry
 
 
@@ -213,7 +218,7 @@ def _read(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise unusable(f"{path}: {error.strerror}") from error
     except (yaml.YAMLError, UnicodeDecodeError) as error:  # its text could contain a credential
-        raise unusable(f"{path} is not YAML") from error
+        raise unusable(f"{path} is not valid YAML") from error
     if content is None:
         return {}
     if not isinstance(content, dict) or not all(_is_named(entry) for entry in _entries(content)):
@@ -250,18 +255,20 @@ def _resolve_paths(kind: str, section: Any, folder: Path) -> Any:
 def _no_cluster(why: str) -> ClusterError:
     return ClusterError(
         "cluster.none",
-        "no cluster is selected",
+        "no Kubernetes cluster is selected",
         why=why,
-        do=f"set {VARIABLE} to your cluster's file, or select a context with --context CTX",
+        do=f"set {VARIABLE} to your kubeconfig file, or select a context with --context CTX",
     )
 
 
 def _unknown_context(name: str, known: list[str]) -> ClusterError:
     close = difflib.get_close_matches(name, known, n=1)
-    meant = f"did you mean {close[0]}? " if close else ""
+    listing = "list the contexts:\n  kubectl config get-contexts"
     return ClusterError(
         "cluster.unknown_context",
-        f"there is no context {name or repr(name)}",
-        why=f"{meant}known contexts: {', '.join(known) or 'none'}",
-        do=shell_command("--context", close[0]) if close else "kubectl config get-contexts",
+        f"context {name or repr(name)} does not exist",
+        why=f"the kubeconfig defines {', '.join(known) or 'no contexts'}",
+        do=f"if you meant {close[0]}, pass {shell_command('--context', close[0])}"
+        if close
+        else listing,
     )

@@ -89,7 +89,7 @@ def unknown(
         return errors.because(error)
     known = set(result.out.decode(errors="replace").splitlines())
     if not known:
-        return Unseen("the server does not show its users in its container")
+        return Unseen("cannot list the server's ACL users from inside its container")
     users = {line.partition(" ")[0] for line in known}  # a sentinel has fewer users
     in_secret = _logins((secret or {}).get("data") or {})
     return tuple(
@@ -127,9 +127,10 @@ def renew(cluster: Cluster, pod: Ref, container: str, login: Login) -> None:
         pause.wait(1)
     raise ClusterError(
         "cluster.refused",
-        f"the sentinel of {pod} does not take the new password",
+        f"the sentinel in {pod} did not accept the new password",
         why=last_error or "its container was not restarted",
-        do=cluster.commands.kubectl("delete", "pod", pod.name) + "    restarts it with the new one",
+        do="restart the pod, so that it uses the new password:\n  "
+        + cluster.commands.kubectl("delete", "pod", pod.name),
     )
 
 
@@ -147,8 +148,8 @@ def learn(
     if result.out.split() != [b"OK"] * len(logins):
         raise ClusterError(
             "cluster.refused",
-            f"the server of {pod} does not take the new passwords",
-            why=(result.err or result.out).decode(errors="replace").strip() or "it says nothing",
-            do=cluster.commands.kubectl("delete", "pod", pod.name)
-            + "    restarts the server with the new ones, which takes a few seconds",
+            f"the server in {pod} did not accept the new passwords",
+            why=(result.err or result.out).decode(errors="replace").strip() or "it did not reply",
+            do="restart the pod with the new passwords, which takes a few seconds:\n  "
+            + cluster.commands.kubectl("delete", "pod", pod.name),
         )

@@ -19,7 +19,11 @@ def quorum_on_one_node(nodes: Mapping[str, str], commands: Commands) -> tuple[st
             evidence = f"{', '.join(pods[:-1])} and {pods[-1]} run on node {node}"
             delete = commands.kubectl("delete", "pod", pods[-1])
             return (
-                f"{evidence}: if it is lost, no server accepts writes",
-                f"{delete}    moves it, if a node without a server has room and can use its volume",
+                f"{evidence}. If that node goes down, no server will accept writes",
+                (
+                    "delete a pod so that it is rescheduled. It only moves if a node without a "
+                    "server has room for it and can attach its volume:\n"
+                    f"  {delete}"
+                ),
             )
     return None

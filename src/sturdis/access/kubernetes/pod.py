@@ -106,7 +106,9 @@ def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
         line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines() if " " in line
     )
     if "reply" not in output:
-        return Unseen(f"the container's sh: {ran.err.decode(errors='replace').strip()}")
+        return Unseen(
+            f"the shell in the container failed: {ran.err.decode(errors='replace').strip()}"
+        )
     return PodView(_machine(output, pod, container), read_answer(output))
 
 
@@ -128,10 +130,11 @@ def _machine(output: Mapping[str, str], pod: Manifest, container: str) -> Machin
         limited_by=limited_by,
         available=meminfo_sum(memory, "MemAvailable", "SwapFree"),
         commit_room=commit_room(memory),
-        overcommit=output.get("overcommit", "").strip() or Unseen("no vm.overcommit_memory"),
+        overcommit=output.get("overcommit", "").strip()
+        or Unseen("cannot read vm.overcommit_memory"),
         huge_pages=_huge_pages(output.get("huge_pages", "")),
         disk_free=_disk_free(output.get("disk", "")),
-        old_snapshot=NotVisible("the folder in the pod was not searched"),
+        old_snapshot=NotVisible("the data directory in the pod was not checked"),
     )
 
 
@@ -141,7 +144,7 @@ def _limit(
     """Return the lowest memory limit: of the node, the cgroup, or the container's resources."""
     limits: list[tuple[int, str]] = []
     if "MemTotal" in memory:
-        limits.append((memory["MemTotal"], "all memory of the node"))
+        limits.append((memory["MemTotal"], "the node's total memory"))
     cgroup = output.get("limit", "").strip()
     if cgroup.isdecimal() and int(cgroup) < UNLIMITED:
         limits.append((int(cgroup), "its cgroup"))
@@ -154,7 +157,7 @@ def _limit(
 
 def _huge_pages(content: str) -> str | Unseen | NotVisible:
     if not content.strip():
-        return NotVisible("its container does not show /sys/kernel/mm")
+        return NotVisible("/sys/kernel/mm is not visible in the container")
     return content.partition("[")[2].partition("]")[0] or Unseen(f"unexpected content: {content}")
 
 
@@ -180,18 +183,18 @@ def find_pod(cluster: Cluster, place: ClusterDeployment) -> Manifest:
     pod = cluster.get(place.pod)
     if pod is not None:
         return pod
-    why = f"namespace {place.pod.namespace} has no such pod"
+    why = f"namespace {place.pod.namespace} has no pod with that name"
     try:
         if cluster.get(Ref(NAMESPACE, place.pod.namespace)) is None:
-            why = f"there is no namespace {place.pod.namespace}"
+            why = f"namespace {place.pod.namespace} does not exist"
     except ClusterError:  # the user may not read namespaces
         pass
     raise ClusterError(
         "cluster.no_pod",
-        f"{place.pod} does not exist in the cluster of context {cluster.name}",
+        f"{place.pod} does not exist in context {cluster.name}",
         why=why,
-        do=f"{cluster.commands.sturdis('apply')}    creates it; or name its namespace: -n "
-        "NAMESPACE",
+        do="pass the deployment's namespace with -n NAMESPACE, or create the deployment:\n"
+        f"  {cluster.commands.sturdis('apply')}",
     )
 
 
@@ -231,8 +234,8 @@ def secret_password(cluster: Cluster, secret: str, namespace: str, key: str) -> 
     raise ClusterError(
         "cluster.secret",
         f"{ref} has no password for the user {OWNERS[key].name}",
-        why=f"it has no key {key}" if manifest else "it does not exist",
-        do=f"{cluster.commands.sturdis('apply')}    shows how to create it",
+        why=f"the key {key} is missing" if manifest else "the Secret does not exist",
+        do=f"run this command to see how to create it:\n  {cluster.commands.sturdis('apply')}",
     )
 
 
@@ -257,19 +260,31 @@ def denied(
     """
     secret = spec.access.password_secret
     if given:
-        what = f"the server of {place.pod} refuses the password given for the user {STURDIS.name}"
-        do = f"use the one that the pod was started with: key {metadata.STURDIS_KEY} of its Secret"
+        what = f"the server in {place.pod} rejected the password for the user {STURDIS.name}"
+        do = (
+            f"use the password that the pod was started with, from the key {metadata.STURDIS_KEY} "
+            "of its Secret"
+        )
     elif secret is None:
-        what = f"the server of {place.pod} requires a password, but the spec names no Secret"
-        do = "set access.passwordSecret in the spec, or use --password-file FILE"
+        what = (
+            f"the server in {place.pod} requires a password, but the config file does not specify "
+            "a Secret"
+        )
+        do = "set access.passwordSecret in sturdis.yaml, or pass --password-file FILE"
     elif not _knows_passwords(pod, place.container):
-        what = f"{place.pod} was started without the passwords of secret/{secret}"
-        do = f"{commands.sturdis('apply')}    restarts it with them"
+        what = f"{place.pod} was started without the passwords in secret/{secret}"
+        do = f"restart it with those passwords:\n  {commands.sturdis('apply')}"
     else:
-        what = f"{place.pod} was started with another password than secret/{secret} has now"
-        why += f"; the user is {STURDIS.name}, the key {metadata.STURDIS_KEY}"
+        what = (
+            f"{place.pod} was started with a different password than the one now in secret/{secret}"
+        )
+        why += f" (user {STURDIS.name}, Secret key {metadata.STURDIS_KEY})"
         delete = commands.kubectl("delete", "pod", place.pod.name)
-        do = f"{delete}    when a restart is acceptable: the next pod uses the Secret's password"
+        do = (
+            "when a restart is acceptable, delete the pod so that it restarts with the Secret's "
+            "password:\n"
+            f"  {delete}"
+        )
     return AccessError("access.denied", what, why=why, do=do)
 
 

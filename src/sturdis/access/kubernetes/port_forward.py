@@ -21,7 +21,6 @@ from sturdis.access.kubernetes.api import Cluster
 from sturdis.access.kubernetes.streams import HANDSHAKE_SECONDS, READ_BYTES, Stream
 from sturdis.errors import ClusterError, MachineError
 from sturdis.model.manifests import Ref
-from sturdis.text.invocation import sturdis
 from sturdis.text.units import shortened
 
 DATA, ERRORS = 0, 1
@@ -127,7 +126,8 @@ class PortForward(AbstractContextManager["PortForward"]):
             "cluster.refused",
             f"cannot reach port {self._port} of {self._pod.name}",
             why=_summary(why),
-            do=self._cluster.commands.kubectl(
+            do="inspect the pod:\n  "
+            + self._cluster.commands.kubectl(
                 "describe", "pod", self._pod.name, namespace=self._pod.namespace
             ),
         )
@@ -154,16 +154,16 @@ def _listening() -> tuple[socket.socket, str, str]:
             return listener, path, folder
     raise MachineError(
         "machine.socket",
-        "cannot create a socket for the pod's port",
+        "cannot create a local socket for port forwarding",
         why="; ".join(reasons),
-        do=f"TMPDIR=DIR {sturdis()} …    with a folder that you may write to, and a short path",
+        do="set TMPDIR to a writable directory with a short path",
     )
 
 
 def _summary(error: str) -> str:
     """Return a kubelet's error without network namespaces and the addresses that it tried."""
     if "connection refused" in error:
-        return "nothing in the pod listens on that port"
+        return "nothing is listening on that port in the pod"
     return shortened(error, ERROR_SHOWN)
 
 
@@ -172,7 +172,7 @@ def _tls_in_tls(stream: Stream) -> str:
     is_secured = stream.network.get_extra_info("ssl_object") is not None
     if not is_secured or isinstance(stream.network.get_extra_info("socket"), ssl.SSLSocket):
         return ""
-    return "the API server is behind an HTTPS proxy, through which no port can be forwarded"
+    return "port forwarding is not supported through an HTTPS proxy"
 
 
 class _Pump:

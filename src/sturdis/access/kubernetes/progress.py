@@ -94,11 +94,11 @@ def stage(state: DeploymentState) -> str:
 def _pod_stage(state: DeploymentState, pod: Manifest) -> str:
     claim, node = state.claim, pod["spec"].get("nodeName")
     if claim is not None and (claim.get("status") or {}).get("phase") != "Bound":
-        return f"claim {claim['metadata']['name']} is waiting for a volume"
+        return f"PVC {claim['metadata']['name']} is waiting for a volume"
     if not node:
         return "the pod is waiting for a node"
     if serves(state):
-        return "the sentinels do not know all replicas yet"
+        return "the sentinels have not discovered all replicas yet"
     waiting = [_container_trouble(state, pod, status) for status in container_statuses(pod)]
     return "; ".join(filter(None, waiting)) or f"the pod is starting on {node}"
 

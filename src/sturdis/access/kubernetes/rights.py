@@ -38,7 +38,7 @@ def refuse_old(version: tuple[int, int]) -> None:
         wanted = ".".join(map(str, OLDEST))
         raise ClusterError(
             "cluster.too_old",
-            f"the API server runs Kubernetes {version[0]}.{version[1]}",
+            f"Kubernetes {version[0]}.{version[1]} is too old",
             why="it would ignore persistentVolumeClaimRetentionPolicy, which protects the data",
             do=f"upgrade the cluster to {wanted} or newer",
         )
@@ -50,8 +50,10 @@ def refuse_unallowed(missing: Sequence[Right], commands: Commands) -> None:
         return
     raise ClusterError(
         "cluster.forbidden",
-        f"the user of this context may not {missing[0]}",
-        why=f"missing rights: {joined(map(str, missing), RIGHTS_SHOWN)}; nothing was changed",
-        do=f"{commands.kubectl('auth', 'can-i', '--list')}    shows the rights you have; ask the "
-        "cluster's administrator for the others",
+        f"you do not have permission to {missing[0]}",
+        why="nothing was changed, because these permissions are missing: "
+        f"{joined(map(str, missing), RIGHTS_SHOWN)}",
+        do="ask your cluster administrator for the missing permissions. To list the ones you "
+        "have, run:\n"
+        f"  {commands.kubectl('auth', 'can-i', '--list')}",
     )

@@ -85,7 +85,9 @@ class Session:
         """
         with self._lock:
             if self._closed.is_set():
-                raise errors.lost(self.server, ConnectionError("closed by this program"))
+                raise errors.lost(
+                    self.server, ConnectionError("the connection was closed by Sturdis")
+                )
             self._requests += 1
         try:
             yield
@@ -115,7 +117,7 @@ class Session:
                 was_closed = self._closed.is_set()
             try:
                 if was_closed:
-                    raise httpx2.ReadError("the connection was closed by this program")
+                    raise httpx2.ReadError("the connection was closed by Sturdis")
                 yield response
             finally:
                 with self._lock:
@@ -174,10 +176,11 @@ class Session:
         kind = response.headers.get("Content-Type", "no content type")
         return ClusterError(
             "cluster.unreachable",
-            f"{self.server} answers, but is not an API server",
-            why=f"it sent status {response.status_code} and {kind} instead of a Kubernetes object",
-            do=f"{self.commands.kubectl('cluster-info', namespace='')}    tests the connection; "
-            "check the server's address in the kubeconfig",
+            f"{self.server} responded, but is not a Kubernetes API server",
+            why=f"it returned HTTP status {response.status_code} with {kind} instead of a "
+            "Kubernetes object",
+            do="check the server address in your kubeconfig, and test the connection:\n"
+            f"  {self.commands.kubectl('cluster-info', namespace='')}",
         )
 
     def send(

@@ -185,7 +185,7 @@ def run_program(
             for channel, data in messages:
                 output[channel] = output.get(channel, b"") + data
             if sum(map(len, output.values())) > MOST_BYTES:
-                raise make_error(f"it wrote more than {MOST_BYTES >> 20} MiB")
+                raise make_error(f"the command printed more than {MOST_BYTES >> 20} MiB")
     return ProgramResult(exit_status(output[ENDING], make_error), output[STDOUT], output[STDERR])
 
 
@@ -200,7 +200,7 @@ def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
         ClusterError: `cluster.refused`: it did not start, or did not end.
     """
     if not ending:
-        raise because("the stream ended before the program did")
+        raise because("the connection closed before the command exited")
     status = json.loads(ending)
     if status.get("status") == "Success":
         return 0
@@ -216,9 +216,10 @@ def exec_failed(commands: Commands, pod: Ref, container: str, why: str) -> Clust
     same = ("exec", pod.name, "-c", container, "--", "true")
     return ClusterError(
         "cluster.refused",
-        f"cannot run a program in container {container} of {pod.name}",
+        f"cannot run a command in container {container} of {pod.name}",
         why=why,
-        do=f"{commands.kubectl(*same, namespace=pod.namespace)}    does the same",
+        do="check whether kubectl can run a command there:\n"
+        f"  {commands.kubectl(*same, namespace=pod.namespace)}",
     )
 
 

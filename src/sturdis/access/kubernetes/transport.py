@@ -101,7 +101,9 @@ class Transport(httpx2.BaseTransport):
                 try:
                     pool = httpx2.HTTPTransport(verify=context, proxy=self._proxy)
                 except ImportError as error:
-                    raise unusable("a socks5 proxy-url needs the package socksio") from error
+                    raise unusable(
+                        "a socks5 proxy-url requires the Python package socksio"
+                    ) from error
                 self._pools[certificate] = pool
             return self._pools[certificate]
 
@@ -120,11 +122,11 @@ def impersonation_headers(user: UserEntry) -> list[tuple[bytes, bytes]]:
         escaped = quote(key, safe="!#$&'*+^`|")
         headers += [(f"Extra-{escaped}", value) for value in values]
     if headers and not user.as_user:
-        raise unusable("as-uid, as-groups and as-user-extra need a user to impersonate, in `as`")
+        raise unusable("as-uid, as-groups and as-user-extra require `as`, the user to impersonate")
     if not all(value.strip().isprintable() for _, value in headers):
-        raise unusable("as, as-uid, as-groups or as-user-extra has a control character")
+        raise unusable("as, as-uid, as-groups or as-user-extra contains a control character")
     if user.as_user.isspace():  # an empty header would mean no impersonation
-        raise unusable("`as` names no user")
+        raise unusable("`as` is blank")
     return [(f"Impersonate-{name}".encode(), value.strip().encode()) for name, value in headers]
 
 
@@ -163,7 +165,7 @@ def _trust_cluster(context: ssl.SSLContext, cluster: ClusterEntry) -> None:
         try:
             context.load_verify_locations(cadata=blocks.decode("ascii"))
         except (ssl.SSLError, ValueError) as error:
-            raise unusable("certificate-authority holds no PEM certificate") from error
+            raise unusable("certificate-authority does not contain a PEM certificate") from error
     elif cluster.insecure_skip_tls_verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
@@ -177,7 +179,12 @@ def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
             file.flush()
             context.load_cert_chain(file.name, password="")
     except ssl.SSLError as error:
-        why = "the client certificate and key are not a PEM pair, or the key has a pass phrase"
+        why = (
+            "the client certificate and key are not a matching PEM pair, or the key has a "
+            "passphrase"
+        )
         raise unusable(why) from error
     except OSError as error:
-        raise unusable(f"the client certificate needs a temporary file: {error}") from error
+        raise unusable(
+            f"cannot write a temporary file for the client certificate: {error}"
+        ) from error

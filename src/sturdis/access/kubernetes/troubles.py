@@ -12,6 +12,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest, claims_of
 from sturdis.model.render import metadata
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 
 class LogMeaning(Struct, frozen=True):
@@ -24,74 +25,83 @@ class LogMeaning(Struct, frozen=True):
 
 
 OURS = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
-WHY = re.compile(r"^why: +(?P<text>.*)$", re.MULTILINE)
-DO = re.compile(r"^do: +(?P<text>.*)$", re.MULTILINE)
-"""The three lines of the error that the pod's start script prints when it refuses to start."""
+WHY = re.compile(r"^(?:why: +|  Reason: )(?P<text>.*)$", re.MULTILINE)
+DO = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
+"""The parts of an error in a pod's log: from its scripts (`why:`, `do:`), or from Sturdis."""
 
 KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     (
         r"No space left on device",
         LogMeaning(
-            "the volume is full", "grow the volume, or delete files that do not belong there"
+            "the volume is full", "expand the volume, or delete files that do not belong on it"
         ),
     ),
     (
         r"Can't handle RDB format version",
         LogMeaning(
-            "the data was written by a newer server than this image",
-            "set engine.image to a release at least as new as the one that wrote the data",
+            "the data was written by a newer server version than this image contains",
+            "set engine.image to the version that wrote the data, or a newer one",
         ),
     ),
     (
         servers.LOADING_FAILED,
         LogMeaning(
             "the append-only file is damaged",
-            f"{sturdis()} repair keeps what can be kept (docs/repair.md, on Kubernetes); "
-            "redis-check-aof --fix would delete everything after the damage",
+            (
+                f"recover as much as possible with `{sturdis()} repair` (see the Kubernetes "
+                "section of docs/repair.md). Do not use redis-check-aof --fix, which deletes "
+                "everything after the damage"
+            ),
         ),
     ),
     (
         r"Can't open or create append-only dir|(?:/data|AOF|append.only).*(?:denied|Read-only)",
         LogMeaning(
-            "the server may not write to its volume",
-            "make it writable for group 999: the volume's driver must support fsGroup",
+            "the server does not have permission to write to its volume",
+            "make the volume writable for group 999. Its storage driver must support fsGroup",
         ),
     ),
     (
         r"FATAL CONFIG FILE ERROR|Bad directive or wrong number of arguments",
         LogMeaning(
-            "the server does not understand its configuration",
-            "correct engine.image: it is older than 7.0, or not Redis or Valkey",
+            "the server rejected its configuration",
+            "set engine.image to Redis 7.0 or newer, or to Valkey",
         ),
     ),
     (
         r"Could not create server TCP listening socket|Failed listening on port",
-        LogMeaning("the server cannot listen on its port", "look for a second server in the pod"),
+        LogMeaning(
+            "the server cannot listen on its port",
+            "check whether a second server is running in the pod",
+        ),
     ),
     (
         r"exec format error",
         LogMeaning(
-            "the image is built for another architecture than the node's",
+            "the image was built for a different CPU architecture than the node",
             "set engine.image to an image for the node's architecture",
         ),
     ),
     (
         r"redis-server: (?:command )?not found|valkey-server: (?:command )?not found",
         LogMeaning(
-            "the image does not contain this server", "make engine.kind and engine.image match"
+            "the image does not contain the configured server binary",
+            "make sure that engine.kind matches engine.image",
         ),
     ),
     (
         r"WRONGPASS|NOAUTH",
         LogMeaning(
-            "the server refuses the password",
-            "if the Secret changed after the pod started, delete the pod: the next one uses the "
-            "new password",
+            "the server rejected the password",
+            (
+                "if the Secret changed after the pod started, delete the pod so that it restarts "
+                "with the new password"
+            ),
         ),
     ),
     (
         r"Out Of Memory allocating|Cannot allocate memory",
-        LogMeaning("the server ran out of memory", "raise memory.limit in the spec"),
+        LogMeaning("the server ran out of memory", "increase memory.limit in sturdis.yaml"),
     ),
 )
 """Log patterns and their meanings. The first match wins.
@@ -109,7 +119,9 @@ def log_meaning(log: str) -> LogMeaning | None:
         what = script_errors[-1]["what"]
         return LogMeaning(
             f"{what}: {why['text']}" if why else what,
-            do["text"] if do else f"{sturdis()} verify    shows the details",
+            do["text"].replace("\n  ", "\n").strip("\n")
+            if do
+            else f"check the deployment for details:\n  {sturdis()} verify",
             is_complete=True,
         )
     return next((meaning for line, meaning in KNOWN_LINES if re.search(line, log)), None)
@@ -220,9 +232,14 @@ def _not_created(state: DeploymentState, commands: Commands) -> Iterator[Trouble
     if event is not None:
         events = commands.kubectl("get", "events")
         yield Trouble(
-            "pod", "the StatefulSet cannot create its pod", event["message"],
-            f"fix the quota, policy or webhook that refuses it; {events}",
-        )  # fmt: skip
+            "pod",
+            "the StatefulSet cannot create its pod",
+            event["message"],
+            (
+                "fix the quota, policy or webhook that rejects it. For details, list the events:\n"
+                f"  {events}"
+            ),
+        )
 
 
 def _is_owned(state: DeploymentState, pod: Manifest) -> bool:
@@ -237,16 +254,29 @@ def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> I
     if missing := _missing_labels(state, pod):
         label = commands.kubectl("label", "pod", name, "--overwrite", *missing)
         yield Trouble(
-            "pod", f"the StatefulSet cannot take over pod {name}",
-            f"the pod belongs to no StatefulSet, and lacks the labels {', '.join(missing)}",
-            f"{label}    the StatefulSet then replaces the pod, and keeps its volume",
-        )  # fmt: skip
+            "pod",
+            f"the StatefulSet cannot take over pod {name}",
+            (
+                "the pod does not belong to a StatefulSet, and is missing the labels "
+                f"{', '.join(missing)}"
+            ),
+            (
+                "add the labels. The StatefulSet then replaces the pod and keeps its volume:\n"
+                f"  {label}"
+            ),
+        )
     elif event := latest(state, state.stateful_set, "FailedUpdate", "FailedCreate"):
         delete = commands.kubectl("delete", "pod", name)
         yield Trouble(
-            "pod", f"the StatefulSet cannot take over pod {name}", event["message"],
-            f"save the pod's data, then {delete}. The StatefulSet creates its own pod",
-        )  # fmt: skip
+            "pod",
+            f"the StatefulSet cannot take over pod {name}",
+            event["message"],
+            (
+                "back up the pod's data, then delete the pod so that the StatefulSet creates its "
+                "own:\n"
+                f"  {delete}"
+            ),
+        )
 
 
 def _missing_labels(state: DeploymentState, pod: Manifest) -> list[str]:
@@ -274,29 +304,29 @@ def _claim_troubles(state: DeploymentState, commands: Commands) -> Iterator[Trou
     classes = commands.kubectl("get", "storageclass", namespace="")
     if phase == "Lost":
         yield Trouble(
-            "claim", f"claim {name} has lost its volume", "the volume bound to it is gone",
-            f"{describe}; do not delete the claim before you have found the data",
+            "claim", f"PVC {name} has lost its volume", "the volume no longer exists",
+            f"do not delete the PVC until you have found the data. Inspect it:\n  {describe}",
         )  # fmt: skip
     elif event is None:
         yield Trouble(
             "claim",
-            f"claim {name} is waiting for a volume",
+            f"PVC {name} is waiting for a volume",
             f"the provisioner of class {storage} has not reported anything yet",
-            f"{describe}; {classes}",
+            f"inspect the PVC and the storage classes:\n  {describe}\n  {classes}",
         )
     elif event["reason"] == "ExternalProvisioning":
         yield Trouble(
             "claim",
-            f"claim {name} is waiting for a volume",
+            f"PVC {name} is waiting for a volume",
             event["message"],
             f"check whether the provisioner of class {storage} is running, and read its log",
         )
     elif event["reason"] != "WaitForFirstConsumer":  # normal until the pod is scheduled
         yield Trouble(
             "claim",
-            f"claim {name} cannot get a volume",
+            f"cannot provision a volume for PVC {name}",
             event["message"],
-            f"{classes}    lists the storage classes; the spec asks for {storage}",
+            f"check that the storage class {storage} exists:\n  {classes}",
         )
 
 
@@ -312,7 +342,7 @@ def _scheduling_troubles(
             return  # reported in more detail for the claim
         yield Trouble(
             "node",
-            f"no node can take pod {pod['metadata']['name']}",
+            f"cannot schedule pod {pod['metadata']['name']} on any node",
             message or condition.get("reason", "the scheduler gave no reason"),
             _scheduling_advice(message, commands),
         )
@@ -323,12 +353,19 @@ def _scheduling_advice(message: str, commands: Commands) -> str:
         commands.kubectl(verb, "nodes", namespace="") for verb in ("top", "get", "describe")
     )
     if "Insufficient memory" in message:
-        return f"lower memory.limit in the spec, or free memory on a node: {top}"
+        return (
+            "lower memory.limit in sturdis.yaml, or free up memory on a node. Check the nodes' "
+            "memory usage:\n"
+            f"  {top}"
+        )
     if "volume node affinity" in message:
-        return f"the volume is on a node that cannot take the pod: {get}"
+        return f"check the node that has the volume, because it cannot run the pod:\n  {get}"
     if "untolerated taint" in message:
-        return f"{describe}    shows the taints; at least one node must admit the pod"
-    return f"{commands.kubectl('get', 'events')}; {describe}"
+        return (
+            "make sure that at least one node accepts the pod. Check the nodes' taints:\n"
+            f"  {describe}"
+        )
+    return f"check the events and the nodes:\n  {commands.kubectl('get', 'events')}\n  {describe}"
 
 
 def _volume_troubles(
@@ -341,12 +378,13 @@ def _volume_troubles(
     event = latest(state, pod, "FailedAttachVolume", "FailedMount", "FailedCreatePodSandBox")
     if not is_waiting or event is None:
         return
-    do = commands.kubectl("describe", "pod", pod["metadata"]["name"])
+    do = f"inspect the pod:\n  {commands.kubectl('describe', 'pod', pod['metadata']['name'])}"
     if "Multi-Attach" in event["message"]:
         attached = commands.kubectl("get", "volumeattachments", namespace="")
         do = (
-            f"the volume is still attached to the previous pod's node: {attached}; if that node is "
-            "off, it needs the taint out-of-service"
+            "check whether the volume is still attached to the previous pod's node:\n"
+            f"  {attached}\n"
+            "If that node is powered off, add the out-of-service taint to it"
         )
     yield Trouble("volumes", "the pod's volumes or network are not ready", event["message"], do)
 
@@ -358,16 +396,19 @@ def _restore_troubles(
         return
     name = pod["metadata"]["name"]
     if cause := stopped_archiver(state, commands):
-        what = f"pod {name} waits for the archiver, which does not run: {cause.what}"
+        what = f"pod {name} is waiting for the backup pod, which is not running: {cause.what}"
         yield Trouble("archiver", what, cause.why, cause.do)
         return
     log = commands.kubectl("logs", name, "-c", metadata.RESTORING)
     yield Trouble(
         "restore",
-        f"the volume of pod {name} is empty, and it waits for what its archive has",
+        f"pod {name} has an empty volume, and is waiting for data from the backup",
         f"its container {metadata.RESTORING} is running",
-        f"{log}    says how far it is, or what it waits for; leave archive.store in the spec, "
-        "or the server starts empty",
+        (
+            "keep archive.store in sturdis.yaml, or the server will start empty. Check the "
+            "progress of the restore:\n"
+            f"  {log}"
+        ),
     )
 
 
@@ -383,12 +424,17 @@ def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | No
         return None
     if cause.about.startswith("image"):
         do = (
-            "correct tools.image in the spec, push that image, or name its login in pod.pullSecrets"
+            "check tools.image in sturdis.yaml, push that image, or add the registry's "
+            "credentials to pod.pullSecrets"
         )
         return replace(cause, do=do)
     if "secret" in cause.why.lower():
         secrets = commands.kubectl("get", "secret")
-        return replace(cause, do=f"create the Secret that is missing, with its keys: {secrets}")
+        return replace(
+            cause,
+            do="create the missing Secret with the required keys. To list the existing ones, run:\n"
+            f"  {secrets}",
+        )
     return cause
 
 
@@ -403,14 +449,17 @@ def _container_troubles(
             message = event["message"]
         yield Trouble(
             f"image {name}",
-            f"the image {status['image']} of container {name} cannot be pulled",
+            f"cannot pull the image {status['image']} for container {name}",
             message,
-            "check its name and tag, and whether the nodes can reach the registry and may read it",
+            (
+                "check the image name and tag, and that the nodes can reach the registry and have "
+                "permission to pull from it"
+            ),
         )
     elif reason in NOT_MADE:
         yield Trouble(
             f"container {name}",
-            f"container {name} cannot be created",
+            f"cannot create container {name}",
             message,
             _container_advice(message, commands),
         )
@@ -423,10 +472,14 @@ def _container_troubles(
 def _container_advice(message: str, commands: Commands) -> str:
     if "secret" in message.lower():
         secrets = commands.kubectl("get", "secret")
-        return f"create the Secret that access.passwordSecret names, with its keys: {secrets}"
+        return (
+            "create the Secret in access.passwordSecret with the required keys. To list the "
+            "existing ones, run:\n"
+            f"  {secrets}"
+        )
     if "run as" in message or "runAs" in message or "non-root" in message:
-        return "the image must run as user 999: set engine.image to an official one"
-    return commands.kubectl("describe", "pod")
+        return "set engine.image to an official image, because it must run as user 999"
+    return f"inspect the pod:\n  {commands.kubectl('describe', 'pod')}"
 
 
 def _waiting_reason(status: Manifest) -> str:
@@ -446,26 +499,27 @@ def _crash(
     state: DeploymentState, pod: Manifest, status: Manifest, ended: Manifest, commands: Commands
 ) -> Trouble:
     name, code = status["name"], ended.get("exitCode", "?")
-    times = f", {status.get('restartCount', 0)} restarts so far"
+    times = f" ({counted(status.get('restartCount', 0), 'restart')} so far)"
     log = state.logs.get(name, "")
     if ended.get("reason") == "OOMKilled":
         return Trouble(
             f"memory {name}",
             f"container {name} was killed because it ran out of memory{times}",
             "it reached its memory limit (OOMKilled)",
-            "raise memory.limit in the spec, or lower memory.maxmemory",
+            "increase memory.limit in sturdis.yaml, or lower memory.maxmemory",
         )
     meaning = log_meaning(log)
     lines = "\n".join(log.strip().splitlines()[-LINES_SHOWN:])
-    what = f"container {name} exited with status {code}{times}"
+    what = f"container {name} exited with code {code}{times}"
     if meaning is not None:
         why = f"{meaning.why}\n{lines}" if lines and not meaning.is_complete else meaning.why
         return Trouble(f"crash {name}", what, why, meaning.do)
     if code == KILLED:
-        lines = lines or "it was killed: its probe failed, or the node ran out of memory"
+        lines = lines or "it was killed because a probe failed or the node ran out of memory"
     return Trouble(
-        f"crash {name}", what, lines or ended.get("reason", "it logged nothing"),
-        commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
+        f"crash {name}", what, lines or ended.get("reason", "its log is empty"),
+        "read the log of the crashed container:\n  "
+        + commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
     )  # fmt: skip
 
 
@@ -478,5 +532,5 @@ def _unhealthy(
             f"probe {name}",
             f"container {name} is running, but not ready",
             event["message"],
-            commands.kubectl("logs", pod["metadata"]["name"], "-c", name),
+            f"read its log:\n  {commands.kubectl('logs', pod['metadata']['name'], '-c', name)}",
         )

@@ -61,10 +61,10 @@ def _not_created(cluster: Cluster, spec: Spec) -> Trouble | None:
     deployment = cluster.get(Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace))
     for condition in ((deployment or {}).get("status") or {}).get("conditions") or ():
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):
-            why, do = condition.get("message", ""), "fix the quota or policy that refuses it"
+            why, do = condition.get("message", ""), "fix the quota or policy that rejects it"
             if "serviceaccount" in why.lower():
-                do = f"create the ServiceAccount {spec.archive.service_account}, with its role"
-            return Trouble("archive", "the archiver's pod cannot be created", why, do)
+                do = f"create the ServiceAccount {spec.archive.service_account} and its role"
+            return Trouble("archive", "cannot create the backup pod", why, do)
     return None
 
 
@@ -82,13 +82,17 @@ def judge(spec: Spec, pod: Manifest, log: str, commands: Commands) -> Archiving:
             )
             named = [name for name in names if name and f'"{name}"' in first.why]
             name = named[0] if named else spec.archive.secret or spec.access.password_secret
-            first = replace(first, do=f"create the Secret {name}, with its keys")
+            first = replace(first, do=f"create the Secret {name} with the required keys")
         return Archiving(is_known=True, trouble=first)
     failures = list(BEHIND.finditer(log))
     if not failures or UP_TO_DATE in log[failures[-1].end() :]:
         return Archiving(is_known=bool(log))
     logs = commands.kubectl("logs", f"deployment/{pod_scripts.archive_name(spec)}")
-    do = f"correct archive.store, or the Secret that archive.secret names; {logs}"
+    do = (
+        "check archive.store and the Secret in archive.secret. For details, read the backup "
+        "pod's log:\n"
+        f"  {logs}"
+    )
     trouble = Trouble("archive", failures[-1]["what"], failures[-1]["why"], do)
     return Archiving(is_known=True, trouble=trouble)
 
@@ -115,8 +119,9 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
                 raise ClusterError(
                     "cluster.not_serving",
                     f"the server was not created: {cause.what}",
-                    why=f"a new server asks the archiver for its data first; {cause.why}",
-                    do=f"{cause.do}; then apply again",
+                    why="a new server must first check the backup pod for data to restore. "
+                    f"{cause.why}",
+                    do=f"{cause.do}\nThen run this command again",
                 )
             if cause or status.get("imageID"):
                 return
@@ -154,5 +159,5 @@ def start_first_proof(cluster: Cluster, spec: Spec) -> str:
         cluster.apply(job)
     except ClusterError as error:
         prove = cluster.commands.sturdis("archive prove")
-        return f"the first test restore was not started: {error.what}; {prove}    runs one"
-    return f"the first test restore of the archive runs within a minute, as {ref_of(job)}"
+        return f"could not start the first restore test: {error.what}. Run it manually:\n  {prove}"
+    return f"the first restore test of the backup will run within a minute, as {ref_of(job)}"

@@ -280,7 +280,7 @@ class Deployment:
     def _storage_class(self, claim: Manifest | None) -> Manifest | Unseen | None:
         name = specs.storage_class(self.spec) or class_of(claim)
         if not name:
-            return Unseen("the cluster chooses the class of a new claim")
+            return Unseen("the cluster will use its default StorageClass for a new PVC")
         return self._get_if_allowed(Ref(STORAGE_CLASS, name))
 
     def _unknown_logins(self, pod: Manifest | None) -> Sequence[Login]:
@@ -422,10 +422,11 @@ class Deployment:
             problems = proxy_troubles(self.cluster, self.spec, live) if is_proxy else ()
             elapsed, stage = time.monotonic() - start, f"{ref} {lacking}"
             if elapsed > seconds:
-                raise Progress(elapsed, "no cause was seen", problems).overdue(
+                raise Progress(elapsed, "no cause was found", problems).overdue(
                     "cluster.not_serving",
                     f"{stage} after {seconds:g}s",
-                    self.cluster.commands.kubectl("get", "pods,events"),
+                    "check the pods and events:\n  "
+                    + self.cluster.commands.kubectl("get", "pods,events"),
                 )
             self._waiting(Progress(elapsed, stage, timer.lasting(problems, elapsed)))
             pause.wait(SLICE_SECONDS)
@@ -521,7 +522,7 @@ def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
     ready, wanted = ready_pods(workload)
     if workload["kind"] == DAEMON_SET.kind and on_every_node and ready < wanted:
         return f"is ready on only {ready} of {wanted} nodes"
-    return "" if ready else "has no pod that is ready"
+    return "" if ready else "has no ready pod"
 
 
 def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
@@ -541,7 +542,7 @@ def _wait_until_gone(cluster: Cluster, ref: Ref, uid: str) -> None:
             return
     raise ClusterError(
         "cluster.lost",
-        f"{ref} was deleted and still exists after {GONE_SECONDS:.0f}s",
-        why="a finalizer blocks it, or the garbage collector does not run",
-        do=f"{cluster.commands.kubectl('get', str(ref), '-o', 'yaml')}    shows its finalizers",
+        f"{ref} still exists {GONE_SECONDS:.0f}s after it was deleted",
+        why="a finalizer is blocking it, or the garbage collector is not running",
+        do=f"check its finalizers:\n  {cluster.commands.kubectl('get', str(ref), '-o', 'yaml')}",
     )

@@ -45,14 +45,14 @@ def unchecked(spec: Spec, facts: Facts) -> Iterator[str]:
     used_memory = server if isinstance(server, Unseen) else server.used_memory
     if isinstance(used_memory, Unseen) and (is_takeover or _lowers_limit(spec, facts)):
         maxmemory = units.human_bytes(specs.maxmemory(spec))
-        yield f"could not check that the data fits into maxmemory {maxmemory}: {used_memory.reason}"
+        yield f"could not check that the data fits in maxmemory ({maxmemory}): {used_memory.reason}"
     if not is_takeover:
         return
     if isinstance(server, Unseen):
         yield f"could not check the server's password and file permissions: {server.reason}"
         return
     if spec.access.password_secret and server.accepts_secret is None:
-        yield f"could not check that the server accepts the password of {_secret(spec)}"
+        yield f"could not check that the server accepts the password in {_secret(spec)}"
     if reason := _doubt_about_files(facts, server):
         yield f"could not check that user {USER} will be able to write the data files: {reason}"
 
@@ -61,14 +61,15 @@ def _doubt_about_files(facts: Facts, server: RunningServer) -> str:
     if facts.applies_fs_group is True:
         return ""
     if not server.files:
-        return "they could not be listed"
+        return "the files could not be listed"
     if server.user == USER and all(map(_is_writable, server.files)):
         return ""
     if isinstance(facts.applies_fs_group, Unseen):
-        return f"that depends on the volume's support for fsGroup: {facts.applies_fs_group.reason}"
+        return f"it depends on whether the volume supports fsGroup: {facts.applies_fs_group.reason}"
     return (
-        "the volume ignores fsGroup, and the running server creates new files as another user "
-        "at each AOF rewrite. Run this again just before the pod is replaced"
+        "the volume ignores fsGroup, and the running server creates new files as another user at "
+        "each AOF rewrite\n"
+        "run this command again just before the pod is replaced"
     )
 
 
@@ -84,29 +85,31 @@ def _secret(spec: Spec) -> str:
 
 
 def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator[ClusterError]:
-    what = f"the new server would not accept the clients of statefulset/{spec.name}"
+    what = f"the new server would reject the clients of statefulset/{spec.name}"
     if spec.access.password_secret and server.needs_password is False:
         yield ClusterError(
             "cluster.secret",
             what,
-            why=f"the running server has no password, and the spec sets one: {_secret(spec)}",
-            do="remove access.passwordSecret for the takeover. Add it once all clients send the "
+            why="the running server has no password, but the config file sets one in "
+            f"{_secret(spec)}",
+            do="remove access.passwordSecret for now, and add it back once all clients send the "
             "password",
         )
     elif spec.access.password_secret and server.accepts_secret is False:
         yield ClusterError(
             "cluster.secret",
             what,
-            why=f"the running server refuses the password in {_secret(spec)}",
+            why=f"the running server rejects the password in {_secret(spec)}",
             do=store_password_advice(facts, spec.access.password_secret, exists=True),
         )
     elif _drops_password(spec, server):
         yield ClusterError(
             "cluster.secret",
-            f"the takeover would remove the password of statefulset/{spec.name}",
-            why="the running server requires a password, and the spec has none",
-            do=f"set access.passwordSecret to a Secret whose key {metadata.PASSWORD_KEY} holds it. "
-            "To remove the password on purpose, set access.open: true",
+            f"adopting statefulset/{spec.name} would remove its password",
+            why="the running server requires a password, but the config file does not set one",
+            do="set access.passwordSecret to a Secret that has the password in its key "
+            f"{metadata.PASSWORD_KEY}. To remove the password intentionally, set access.open: "
+            "true",
         )
 
 
@@ -120,7 +123,10 @@ def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
     else:
         create = kubectl("create", "secret", "generic", secret, f"--from-file={key}=/dev/stdin")
         command = f"{print_it} | {create}"
-    return f"set REDISCLI_AUTH to the password that clients use, and run:\n{command}"
+    return (
+        "set REDISCLI_AUTH to the password that your clients use, then store it in the Secret:\n"
+        f"  {command}"
+    )
 
 
 def _drops_password(spec: Spec, server: RunningServer) -> bool:
@@ -144,17 +150,19 @@ def _too_little_memory(spec: Spec, server: RunningServer) -> Iterator[ClusterErr
     limit = units.human_bytes(specs.memory_limit(spec))
     maxmemory = units.human_bytes(specs.maxmemory(spec))
     if used > specs.memory_limit(spec):
-        effect = "The new server would be killed while it loads the data"
+        effect = "The new server would be killed while loading the data"
     elif used >= specs.maxmemory(spec):
-        effect = "The new server would refuse every new job"
+        effect = "The new server would reject all new jobs"
     else:
-        effect = f"The new server would be over {MOST_USED:.0%} full, and soon refuse new jobs"
+        effect = (
+            f"The new server would be over {MOST_USED:.0%} full, and would soon reject new jobs"
+        )
     yield ClusterError(
         "cluster.memory",
-        f"the data of statefulset/{spec.name} does not fit into the spec's memory",
-        why=f"Redis uses {units.human_bytes(used)}. The spec has memory.limit {limit} and "
-        f"maxmemory {maxmemory}. {effect}",
-        do=f"set {_memory_line(spec, used)} in the spec, or delete data first",
+        f"the data in statefulset/{spec.name} does not fit in the configured memory",
+        why=f"Redis uses {units.human_bytes(used)}, but memory.limit is {limit} and maxmemory is "
+        f"{maxmemory}. {effect}",
+        do=f"set {_memory_line(spec, used)} in sturdis.yaml, or delete some data first",
     )
 
 
@@ -201,10 +209,15 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
     inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
     yield takeover.refused(
         spec,
-        f"the new server runs as user {USER}, and could not write {first.path} (owner "
-        f"{first.owner}:{first.group}, mode {first.mode:o}). The volume ignores fsGroup, so "
-        "Kubernetes would not change that",
-        f"{facts.commands.kubectl(*inside, *change)}    then run this again",
+        (
+            f"the new server runs as user {USER}, and would not be able to write {first.path} "
+            f"(owner {first.owner}:{first.group}, mode {first.mode:o}). The volume ignores "
+            "fsGroup, so Kubernetes will not fix the permissions"
+        ),
+        (
+            "fix the permissions, then run this command again:\n"
+            f"  {facts.commands.kubectl(*inside, *change)}"
+        ),
     )
 
 

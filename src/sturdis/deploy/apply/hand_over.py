@@ -139,9 +139,10 @@ class Group:
         if result.status:
             raise ClusterError(
                 "cluster.refused",
-                f"the server or the sentinel of {pod} refused a command",
-                why=result.err.decode(errors="replace").strip() or f"status {result.status}",
-                do=self._cluster.commands.kubectl("logs", name, "--all-containers", "--tail=20"),
+                f"the server or the sentinel in {pod} rejected a command",
+                why=result.err.decode(errors="replace").strip() or f"exit code {result.status}",
+                do="check the pod's logs:\n  "
+                + self._cluster.commands.kubectl("logs", name, "--all-containers", "--tail=20"),
             )
         return result.out.decode(errors="replace")
 
@@ -149,9 +150,13 @@ class Group:
         commands = self._cluster.commands
         return ClusterError(
             "cluster.not_serving",
-            f"{metadata.pod_name(self._spec)} was not made master in {HAND_OVER_SECONDS:.0f}s; "
-            "no object was changed",
+            (
+                f"{metadata.pod_name(self._spec)} did not become master within "
+                f"{HAND_OVER_SECONDS:.0f}s, so no objects were changed"
+            ),
             why=why,
-            do=f"{commands.kubectl('get', 'pods')}    when all are ready, run this again; to keep "
-            "three servers, run it with topology: sentinel, which resumes failover",
+            do="wait until all pods are ready, then run this command again:\n"
+            f"  {commands.kubectl('get', 'pods')}\n"
+            "To keep three servers instead, run it with topology: sentinel, which turns "
+            "failover back on",
         )

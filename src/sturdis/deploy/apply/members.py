@@ -131,7 +131,7 @@ def next_move(members: Sequence[Member]) -> Move:
         return Move(Verb.WAIT, why="a failover is in progress")
     masters = [member for member in members if member.role == "master"]
     if len(masters) != 1:
-        return Move(Verb.BLOCKED, why=f"{len(masters)} servers say that they are master")
+        return Move(Verb.BLOCKED, why=f"{len(masters)} servers report that they are master")
     if masters[0] is not first:
         return _towards_switch(first, masters[0], members)
     dissenting = [
@@ -158,26 +158,29 @@ def _towards_end(members: Sequence[Member]) -> Move:
 def _obstacle(members: Sequence[Member]) -> str:
     first = members[0]
     if not first.role:
-        return f"the server of {first.name} cannot be asked: {first.trouble or 'no reply'}"
+        return f"cannot query the server in {first.name}: {first.trouble or 'no reply'}"
     if first.is_alone:  # the others may never have started
         return "" if first.role == "master" else f"{first.name} is about to be replaced"
     if first.sentinel is None:
-        return f"the sentinel of {first.name} does not answer"
+        return f"the sentinel in {first.name} is not responding"
     if sum(member.sentinel is not None for member in members) < QUORUM:
-        return f"no sentinel answers but that of {first.name}: another server may be master"
+        return f"only the sentinel in {first.name} is responding, so another server may be master"
     return ""
 
 
 def _towards_switch(first: Member, master: Member, members: Sequence[Member]) -> Move:
     if not first.follows or first.follows != master.address:
-        return Move(Verb.BLOCKED, why=f"{first.name} has no complete copy of {master.name}")
+        return Move(Verb.BLOCKED, why=f"{first.name} is not fully synced with {master.name}")
     named = {member.sentinel.master for member in members if member.sentinel}
     if master.sentinel is None or named != {master.address}:
-        return Move(Verb.WAIT, why=f"not all sentinels name {master.name} as master")
+        return Move(Verb.WAIT, why=f"not all sentinels agree that {master.name} is master")
     if not first.is_preferred:
         return Move(Verb.PREFER, (first.name,))
     if first.address not in master.sentinel.preferred:
-        return Move(Verb.WAIT, why=f"the sentinels do not prefer {first.name} yet")
+        return Move(
+            Verb.WAIT,
+            why=f"the sentinels have not seen the new replica priority of {first.name} yet",
+        )
     return Move(Verb.SWITCH, (master.name,))
 
 
@@ -193,4 +196,4 @@ def _towards_agreement(
             is_ready = member.sentinel and first.address in member.sentinel.preferred
             if stepped_down and is_ready and member.follows == first.address:
                 return Move(Verb.ANNOUNCE, (member.name,))
-    return Move(Verb.WAIT, why=f"not all sentinels name {first.name} as master")
+    return Move(Verb.WAIT, why=f"not all sentinels agree that {first.name} is master")

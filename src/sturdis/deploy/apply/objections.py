@@ -30,9 +30,9 @@ def _owned_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if pod is not None and (owner := owners.controller(pod)):
         yield ClusterError(
             "cluster.foreign",
-            f"pod/{metadata.pod_name(spec)} is there and belongs to {owner}",
-            why="the StatefulSet cannot create its own pod of that name",
-            do=f"remove {owner} first, or use another name in the spec",
+            f"pod/{metadata.pod_name(spec)} already exists and belongs to {owner}",
+            why="the StatefulSet needs to create a pod with the same name",
+            do=f"delete {owner} first, or use another name in sturdis.yaml",
         )
 
 
@@ -48,9 +48,9 @@ def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     copy = facts.commands.kubectl("exec", metadata.pod_name(spec), "-c", "redis", "--", *read)
     yield ClusterError(
         "cluster.claim",
-        f"claim {metadata.claim_name(spec)} is being deleted as soon as its pod ends",
+        f"PVC {metadata.claim_name(spec)} will be deleted as soon as its pod stops",
         why="the volume and its data would be deleted with it",
-        do=f"keep the pod running, and copy the data: {copy} > data.tar",
+        do=f"keep the pod running, and copy the data out of it:\n  {copy} > data.tar",
     )
 
 
@@ -63,10 +63,11 @@ def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if spec.archive.store is None:
         yield ClusterError(
             "cluster.claim",
-            f"the volume of pod/{pod} is empty, and its data is about to come from its archive",
-            why="without archive.store in the spec the server would start empty",
-            do=f"{kubectl('logs', pod, '-c', metadata.RESTORING)}    says what it waits for; to "
-            "start empty all the same, name a new prefix in archive.store",
+            f"pod/{pod} has an empty volume, and is waiting to restore it from the backup",
+            why="without archive.store in the config file, the server would start empty",
+            do="check what the pod is waiting for:\n"
+            f"  {kubectl('logs', pod, '-c', metadata.RESTORING)}\n"
+            "To start empty anyway, set archive.store to a new prefix",
         )
 
 
@@ -130,25 +131,27 @@ def _terminating_namespace(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         yield ClusterError(
             "cluster.refused",
             f"namespace {spec.namespace} is being deleted",
-            why="no objects can be created in it until that is done",
-            do=f"{wait}, then try again",
+            why="no objects can be created in it until the deletion has finished",
+            do=f"wait for the deletion to finish, then try again:\n  {wait}",
         )
 
 
 def _managed_in_git(
     spec: Spec, existing: dict[Ref, Manifest], facts: Facts
 ) -> Iterator[ClusterError]:
-    render = facts.commands.sturdis("render", "-o", "DIR")
+    command = facts.commands.sturdis("render", "-o", "DIR")
+    render = f"render the manifests, and commit them to that repository:\n  {command}"
     is_unsafe = isinstance(facts.open_transaction, str) and facts.open_transaction
     if topology.is_changed(spec, facts) or takeover.is_handwritten(spec, facts) or is_unsafe:
-        render = f"{facts.commands.sturdis('apply', '--prepare')}, then {render}"
+        prepare = facts.commands.sturdis("apply", "--prepare")
+        render = f"prepare the running servers:\n  {prepare}\nThen {render}"
     for ref, manifest in existing.items():
         if keeper := owners.git_keeper(manifest, facts.applications):
             yield ClusterError(
                 "cluster.gitops",
-                f"{ref} is managed in Git",
-                why=f"{keeper} would revert any change that is not committed there",
-                do=f"{render}, and commit the result to that repository",
+                f"{ref} is managed through GitOps",
+                why=f"any change that is not committed to Git would be reverted by {keeper}",
+                do=render,
             )
 
 
@@ -160,7 +163,10 @@ def _managed_by_controller(existing: dict[Ref, Manifest], facts: Facts) -> Itera
                 "cluster.foreign",
                 f"{ref} belongs to {owner}",
                 why="its controller would revert the changes",
-                do=f"detach it first: {release}, then {facts.adopt_command}",
+                do="detach it from its owner:\n"
+                f"  {release}\n"
+                "Then adopt it:\n"
+                f"  {facts.adopt_command}",
             )
 
 
@@ -173,15 +179,19 @@ def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterErr
     if foreign:
         yield applied_by_others(
             foreign[0][0],
-            why=", ".join(f"{ref} (by {_makers(manifest)})" for ref, manifest in foreign),
-            do=f"{facts.adopt_command}    shows what would change, and takes them over; "
-            "or use another name or namespace in the spec",
+            why=", ".join(
+                ", ".join(f"{ref} (managed by {_makers(manifest)})" for ref, manifest in foreign)
+                for ref, manifest in foreign
+            ),
+            do="use another name or namespace in sturdis.yaml. Or review the changes and take "
+            "over the existing objects:\n"
+            f"  {facts.adopt_command}",
         )
 
 
 def applied_by_others(ref: Ref, *, why: str, do: str) -> ClusterError:
     """Return the error that an object exists, but was not created by `sturdis apply`."""
-    what = f"{ref} is there and was not applied by sturdis apply"
+    what = f"{ref} already exists, and was not created by `sturdis apply`"
     return ClusterError("cluster.foreign", what, why=why, do=do)
 
 
@@ -199,9 +209,9 @@ def foreign_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if pod is not None and not metadata.selector(spec).items() <= labels.items():
         yield ClusterError(
             "cluster.foreign",
-            f"pod/{metadata.pod_name(spec)} is there and belongs to no StatefulSet",
-            why="the StatefulSet cannot create its own pod of that name",
-            do=f"{facts.adopt_command}    takes it over; or delete it first",
+            f"pod/{metadata.pod_name(spec)} already exists, and does not belong to a StatefulSet",
+            why="the StatefulSet needs to create a pod with the same name",
+            do=f"delete the pod first, or take it over:\n  {facts.adopt_command}",
         )
 
 
@@ -212,17 +222,20 @@ def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             claims = facts.commands.kubectl("get", "pvc")
             yield ClusterError(
                 "cluster.claim",
-                f"claim {name} is not there",
-                why="storage.existingClaim names it, so none is created",
-                do=f"{claims}    lists the existing ones; or remove existingClaim from the spec",
+                f"PVC {name} does not exist",
+                why="storage.existingClaim is set, so Sturdis does not create a PVC",
+                do="remove storage.existingClaim from sturdis.yaml, or set it to one of the "
+                "existing PVCs:\n"
+                f"  {claims}",
             )
         elif facts.storage_class is None:
             classes = facts.commands.kubectl("get", "storageclass", namespace="")
             yield ClusterError(
                 "cluster.storage_class",
-                f"the cluster has no StorageClass {spec.storage.storage_class}",
-                why=f"claim {name} would stay pending",
-                do=f"{classes}    lists the existing ones; set storage.class in the spec to one",
+                f"StorageClass {spec.storage.storage_class} does not exist in this cluster",
+                why=f"PVC {name} would stay in the Pending state",
+                do="set storage.class in sturdis.yaml to one of the existing classes:\n"
+                f"  {classes}",
             )
         return
     yield from wrong_storage_class(spec, claim)
@@ -239,9 +252,10 @@ def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
     if wanted and actual != wanted:
         yield ClusterError(
             "cluster.claim",
-            f"claim {metadata.claim_name(spec)} has the storage class {actual or 'none'}",
-            why=f"the spec has {wanted}, and a claim's class cannot change",
-            do=f"set storage.class: {actual or '…'} in the spec, or move the data elsewhere",
+            f"PVC {metadata.claim_name(spec)} uses the storage class {actual or 'none'}",
+            why=f"the config file specifies {wanted}, and the class of a PVC cannot be changed",
+            do=f"set storage.class: {actual or '…'} in sturdis.yaml, or move the data to a new "
+            "deployment",
         )
 
 
@@ -251,7 +265,7 @@ def claim_too_large(spec: Spec, has: int) -> ClusterError:
         "cluster.claim",
         _sizes(spec, has),
         why="a volume cannot shrink",
-        do=f"set storage.size: {units.canonical_bytes(has)} in the spec",
+        do=f"set storage.size: {units.canonical_bytes(has)} in sturdis.yaml",
     )
 
 
@@ -262,15 +276,15 @@ def _claim_too_small(spec: Spec, facts: Facts, requested: int) -> ClusterError:
     return ClusterError(
         "cluster.claim",
         _sizes(spec, requested),
-        why="a StatefulSet does not resize an existing claim",
-        do=f"{grow}, then apply again",
+        why="a StatefulSet does not resize an existing PVC",
+        do=f"expand the volume first, then apply again:\n  {grow}",
     )
 
 
 def _sizes(spec: Spec, requested: int) -> str:
     wanted = units.canonical_bytes(specs.storage_size(spec))
     name = metadata.claim_name(spec)
-    return f"claim {name} requests {units.canonical_bytes(requested)}, the spec {wanted}"
+    return f"PVC {name} requests {units.canonical_bytes(requested)}, but storage.size is {wanted}"
 
 
 def grow_claim_command(spec: Spec, facts: Facts) -> str:
@@ -287,18 +301,28 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         return
     missing = [key for key in OWNERS if key not in (keys or ())]
     if missing:
-        do = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
+        create = _passwords_command(spec, facts, secret, missing, exists=keys is not None)
+        do = f"generate random passwords:\n  {create}"
         has_password = isinstance(facts.running, RunningServer) and facts.running.needs_password
         if has_password and metadata.PASSWORD_KEY in missing:
             do = fit.store_password_advice(facts, secret, exists=keys is not None)
         elif facts.pod and metadata.PASSWORD_KEY in missing:
-            do = f"if clients have a password, put it into the key password; otherwise:\n{do}"
+            do = f"if clients already use a password, store it in the key password. Otherwise, {do}"
+        if saved := _saved_secret_command(spec, facts):
+            do = f"re-create the Secret from the running pod's passwords:\n  {saved}"
         yield ClusterError(
             "cluster.secret",
-            f"Secret {secret} {'is not there' if keys is None else 'lacks ' + ', '.join(missing)}",
-            why="the server cannot start without its passwords, which are never in a spec",
-            do=_saved_secret_command(spec, facts) or do,
+            _secret_problem(secret, keys, missing),
+            why="the server cannot start without its passwords, which are never in the config file",
+            do=do,
         )
+
+
+def _secret_problem(secret: str, keys: object, missing: Sequence[str]) -> str:
+    """Return that a Secret does not exist (`keys` is None), or which keys it is missing."""
+    if keys is None:
+        return f"Secret {secret} does not exist"
+    return f"Secret {secret} is missing the {'keys' if missing[1:] else 'key'} {', '.join(missing)}"
 
 
 def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
@@ -308,9 +332,10 @@ def _page_without_password(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     key = metadata.PASSWORD_KEY
     yield ClusterError(
         "cluster.secret",
-        f"Secret {secret} {'is not there' if keys is None else f'lacks {key}'}",
-        why="the page of monitoring.board cannot start without its password",
-        do=_passwords_command(spec, facts, secret, [key], exists=keys is not None),
+        _secret_problem(secret, keys, [key]),
+        why="bull-board (monitoring.board) cannot start without its password",
+        do="generate a random password:\n  "
+        + _passwords_command(spec, facts, secret, [key], exists=keys is not None),
     )
 
 
@@ -324,11 +349,12 @@ def _watch_without_urls(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         create = f"{kubectl('create', 'namespace', spec.namespace)} && {create}"
     yield ClusterError(
         "cluster.secret",
-        f"Secret {secret} {'is not there' if keys is None else 'lacks STURDIS_NOTIFY'}",
-        why="monitoring.watch would have nowhere to send its messages",
-        do=f"write STURDIS_NOTIFY=URL into the file watch.env, then: {create}"
+        _secret_problem(secret, keys, ["STURDIS_NOTIFY"]),
+        why="monitoring.watch would have nowhere to send alerts",
+        do="write STURDIS_NOTIFY=URL to a file named watch.env, then create the Secret:\n"
+        f"  {create}"
         if keys is None
-        else f"add that key: {kubectl('edit', 'secret', secret)}",
+        else f"add the key:\n  {kubectl('edit', 'secret', secret)}",
     )
 
 

@@ -142,13 +142,13 @@ def _object_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
     if ref.kind == NAMESPACE:
         return _namespace_step(manifest, facts)
     if ref.kind in facts.unserved:
-        return Step(Action.SKIP, ref, note=f"the cluster has no CRD {ref.kind.kind}")
+        return Step(Action.SKIP, ref, note=f"the {ref.kind.kind} CRD is not installed")
     if live is None:
         return Step(Action.CREATE, ref, manifest)
     if ref.kind == STATEFUL_SET:
         return _stateful_set_step(manifest, live, adopt=adopt)
     if ref.kind == SERVICE and _is_headless(live) != _is_headless(manifest):
-        note = "clusterIP cannot be changed; the Service is missing for a moment"
+        note = "clusterIP cannot be changed, so the Service is briefly unavailable"
         return Step(Action.RECREATE, ref, manifest, _uid(live), note=note)
     return Step(Action.CHANGE, ref, manifest, force=adopt)
 
@@ -156,11 +156,11 @@ def _object_step(manifest: Manifest, facts: Facts, *, adopt: bool) -> Step:
 def _namespace_step(manifest: Manifest, facts: Facts) -> Step:
     ref, live = ref_of(manifest), facts.namespace
     if isinstance(live, Unseen):
-        return Step(Action.KEEP, ref, note="no right to read it; assumed to exist")
+        return Step(Action.KEEP, ref, note="no permission to read it; assuming that it exists")
     if live is None:
         return Step(Action.CREATE, ref, manifest)
     if not owners.is_ours(live):
-        return Step(Action.KEEP, ref, note="exists, created by others")
+        return Step(Action.KEEP, ref, note="already exists, and is not managed by Sturdis")
     return Step(Action.CHANGE, ref, manifest)
 
 
@@ -168,8 +168,10 @@ def _stateful_set_step(manifest: Manifest, live: Manifest, *, adopt: bool) -> St
     ref = ref_of(manifest)
     fixed = immutable_changes(manifest, live)
     if fixed or not owners.is_ours(live) or live["metadata"].get("deletionTimestamp"):
-        why = f"{', '.join(fixed)} cannot be changed; " if fixed else ""
-        note = f"{why}its pod keeps running until the new StatefulSet replaces it; its claim stays"
+        why = f"{', '.join(fixed)} cannot be changed. " if fixed else ""
+        note = (
+            f"{why}The PVC is kept, and the pod keeps running until the new StatefulSet replaces it"
+        )
         return Step(Action.RECREATE, ref, manifest, _uid(live), note=note, force=adopt)
     return Step(Action.CHANGE, ref, manifest, force=adopt)
 
@@ -259,10 +261,12 @@ def untried(
         difference = next(manifests.drift(step.manifest, live), None)
         if difference is None:
             return Step(Action.UNCHANGED, step.ref)
-        return Step(Action.KEEP, step.ref, note=f"{difference}; you have no right to change it")
+        return Step(Action.KEEP, step.ref, note=f"{difference}; no permission to change it")
     is_elsewhere = step.ref.kind.namespaced and not has_namespace
     if is_elsewhere and refusal.code in {"cluster.forbidden", "cluster.refused"}:
-        return replace(step, note=f"no dry run, as its namespace does not exist yet: {refusal.why}")
+        return replace(
+            step, note=f"not validated, because its namespace does not exist yet: {refusal.why}"
+        )
     return None
 
 
@@ -275,9 +279,11 @@ def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
     """Yield the step that adds the Secret's new passwords to the running server."""
     if facts.logins:
         keys = ", ".join(login.key for login in facts.logins)
-        note = f"adds {keys} of secret/{spec.access.password_secret}; the old ones stay valid"
+        note = (
+            f"adds {keys} from secret/{spec.access.password_secret}; the old passwords stay valid"
+        )
         ref = Ref(POD, metadata.pod_name(spec), spec.namespace)
-        yield Step(Action.ADMIT, ref, note=f"{note} until the next start", logins=facts.logins)
+        yield Step(Action.ADMIT, ref, note=f"{note} until the next restart", logins=facts.logins)
 
 
 def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
@@ -320,7 +326,7 @@ def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
     )
     if is_rolled:
         ref = Ref(POD, pod["metadata"]["name"], spec.namespace)
-        note = "it is not ready, and would block the rollout"
+        note = "the pod is not ready, and would block the rollout"
         yield Step(Action.REPLACE, ref, uid=_uid(pod), note=note)
 
 

@@ -33,19 +33,23 @@ def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> t
             by_kind.setdefault(about, replace(trouble, about=about, do=do))
     refusal = latest(DeploymentState(events=events), workload, "FailedCreate")
     if refusal and not by_kind:
-        do = "fix the quota, policy or webhook that refuses it"
-        return (Trouble("proxy pod", "a pod of the proxy was refused", refusal["message"], do),)
+        do = "fix the quota, policy or webhook that rejects it"
+        return (Trouble("proxy pod", "Kubernetes rejected a proxy pod", refusal["message"], do),)
     return tuple(by_kind.values())
 
 
 def _advice(cluster: Cluster, spec: Spec, pod: Manifest, trouble: Trouble) -> str:
     """Return advice for a proxy's pod; that of `trouble` names the server's keys in the spec."""
     if trouble.about.startswith("image"):
-        return "correct proxy.image in the spec, or name its login in pod.pullSecrets"
+        return (
+            "check proxy.image in sturdis.yaml, or add the registry's credentials to "
+            "pod.pullSecrets"
+        )
     describe = cluster.commands.kubectl("describe", "pod", pod["metadata"]["name"])
     if trouble.about == "node" and spec.proxy.every_node:
         return (
-            f"{describe}    shows its node selectors, also those of the namespace; let every node "
-            "run the proxy, or remove proxy.everyNode from the spec, then apply again"
+            "allow the proxy on every node, or remove proxy.everyNode from sturdis.yaml, then "
+            "apply again. Check the pod's node selectors, including the namespace's:\n"
+            f"  {describe}"
         )
-    return describe
+    return f"inspect the pod:\n  {describe}"

@@ -36,7 +36,9 @@ def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
 def steps(spec: Spec, facts: Facts) -> Iterator[Step]:
     """Yield the rewrite if the file needs one."""
     if isinstance(facts.open_transaction, str) and facts.open_transaction:
-        note = "its append-only file has an unfinished transaction, which a restart would replay"
+        note = (
+            "the append-only file contains an unfinished transaction, which a restart would replay"
+        )
         yield Step(Action.REWRITE, Ref(POD, metadata.pod_name(spec), spec.namespace), note=note)
 
 
@@ -46,8 +48,8 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     is_unsafe = live is not None and not workload.survives_torn_write(live)
     if is_unsafe and isinstance(facts.open_transaction, Unseen):
         yield (
-            "whether a torn write has left a transaction open in the append-only file is unknown: "
-            f"{facts.open_transaction.reason} (docs/failures.md#pod-restart)"
+            "could not check the append-only file for an unfinished transaction: "
+            f"{facts.open_transaction.reason} (see docs/failures.md#pod-restart)"
         )
 
 
@@ -57,7 +59,7 @@ def rewrite(cluster: Cluster, ref: Ref) -> None:
     Raises:
         ClusterError: `cluster.refused`: the file may still have the open transaction.
     """
-    pod, reply = cluster.get(ref), "the pod is gone"
+    pod, reply = cluster.get(ref), "the pod no longer exists"
     if pod is not None and (container := takeover.server_container(pod["spec"])):
         command = ("sh", "-c", SCRIPT)
         result = streams.run_program(cluster, ref, container["name"], command, seconds=SECONDS)
@@ -65,8 +67,9 @@ def rewrite(cluster: Cluster, ref: Ref) -> None:
     if look(cluster, pod) != "":
         raise ClusterError(
             "cluster.refused",
-            f"{ref} has not rewritten its append-only file, so nothing was changed",
-            why=f"a restart could run finished jobs again; BGREWRITEAOF answered: {reply}",
-            do=f"{cluster.commands.kubectl('logs', ref.name)}    says why, such as a full volume; "
-            "keep the pod running, and then run this again",
+            f"{ref} did not rewrite its append-only file, so nothing was changed",
+            why=f"a restart could run finished jobs again. The reply to BGREWRITEAOF was: {reply}",
+            do="keep the pod running, and check its log for the cause, such as a full volume:\n"
+            f"  {cluster.commands.kubectl('logs', ref.name)}\n"
+            "Fix the cause, then run this command again",
         )

@@ -155,14 +155,19 @@ def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: lis
     is_handwritten = takeover.is_handwritten(spec, facts)
     if label and takeover.is_unselected_by_our_labels(spec, facts):
         warnings.append(
-            "the labels that the new StatefulSet needs would remove the pod from the present "
-            f"Service, so run {facts.adopt_command} again once the sync has replaced that Service"
+            "the pod was not labeled yet, because the new labels would remove it from the "
+            "current Service\n"
+            "after the sync has replaced that Service, run this again:\n"
+            f"  {facts.adopt_command}"
         )
     elif label:
         steps.append(label)
     if is_handwritten:
         next_steps = hand_over.takeover_steps(spec, facts.commands)
-        warnings.append("after the push:" + "".join(f"\n  {step}" for step in next_steps))
+        warnings.append(
+            "the sync will not complete on its own\n"
+            f"after you push, follow these steps:\n{hand_over.numbered(next_steps)}"
+        )
 
 
 def _rollout_seconds(spec: Spec) -> float:
@@ -195,7 +200,7 @@ def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
         *takeover.warnings(spec, facts),
         *rewrite.warnings(spec, facts),
         *live.warnings(),
-        *(f"reports may be incomplete without the right to {right}" for right in missing),
+        *(f"reports may be incomplete without permission to {right}" for right in missing),
     )
     return Plan(commands, steps, warnings, topology.downtime_notice(spec, facts, steps), unchecked)
 
@@ -238,6 +243,6 @@ def _wait(live: Deployment, seconds: float, waiting: Callable[[Progress], None])
     if isinstance(state, Progress):
         raise state.overdue(
             "cluster.not_serving",
-            f"statefulset/{live.spec.name} is applied and is not ready after {seconds:g}s",
-            commands.kubectl("get", "pods,pvc,events"),
+            f"statefulset/{live.spec.name} was applied, but is not ready after {seconds:g}s",
+            f"check the pods, PVCs and events:\n  {commands.kubectl('get', 'pods,pvc,events')}",
         )

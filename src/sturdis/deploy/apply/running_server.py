@@ -70,7 +70,9 @@ def parse(text: str) -> RunningServer:
     fields = replies.parse(text)
     used_memory: int | Unseen = replies.counted_memory(fields)
     if "used_memory" not in fields:
-        used_memory = Unseen(text.strip().partition("\n")[0].strip() or "it did not answer")
+        used_memory = Unseen(
+            text.strip().partition("\n")[0].strip() or "the server did not respond"
+        )
     user = fields.get("server-user", "")
     return RunningServer(
         used_memory,
@@ -106,7 +108,7 @@ def applies_fs_group(cluster: Cluster, claim: Manifest) -> bool | Unseen:
     try:
         volume = cluster.get(Ref(VOLUME, name)) if name else None
         if volume is None:
-            return Unseen("the claim has no volume")
+            return Unseen("the PVC is not bound to a volume")
         csi = volume["spec"].get("csi")
         driver = cluster.get(Ref(CSI_DRIVER, csi["driver"])) if csi else None
     except ClusterError as error:

@@ -63,7 +63,12 @@ def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     for container, mount in mounts:
         if why := _why_not_found(container, mount):
             yield refused(
-                spec, why, "move its files to the root of the volume first, and mount that at /data"
+                spec,
+                why,
+                (
+                    "move the data files to the root of the volume first, and mount the volume "
+                    "at /data"
+                ),
             )
 
 
@@ -81,13 +86,15 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     volume = data_volume(facts.pod["spec"]) if spec.storage.existing_claim else VOLUME
     if claims.get(volume) != wanted:
         delete = facts.commands.kubectl("delete", "pod", pod)
-        held = f"in claim {', '.join(claims.values())}" if claims else "in no claim"
+        held = f"in PVC {', '.join(claims.values())}" if claims else "not in a PVC"
         yield ClusterError(
             "cluster.claim",
-            f"pod/{pod} exists and cannot be adopted with its data",
-            why=f"its data is {held}; the StatefulSet needs claim {wanted} as volume {VOLUME}, and "
-            "the volumes of a pod cannot be changed",
-            do=f"save its data, then {delete}, and apply again; or use another name in the spec",
+            f"cannot adopt the existing pod/{pod} with its data",
+            why=f"its data is {held}, but the StatefulSet needs PVC {wanted} as the volume "
+            f"{VOLUME}. A pod's volumes cannot be changed",
+            do="use another name in sturdis.yaml. Or back up the pod's data, then delete the "
+            "pod and apply again:\n"
+            f"  {delete}",
         )
 
 
@@ -98,26 +105,31 @@ def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             continue
         others = facts.service_pods.get(ref, ())
         if not live["spec"].get("selector"):
-            why = "it has no selector: its endpoints are set by hand"
+            why = "it has no selector, so its endpoints are managed manually"
         elif isinstance(others, Unseen):
-            why = f"the pods that it selects cannot be listed: {others.reason}"
+            why = f"cannot list the pods that it selects: {others.reason}"
         elif others:
-            why = f"it selects {', '.join(others)}; ours selects only {metadata.pod_name(spec)}"
+            why = (
+                f"it selects {', '.join(others)}, but the new Service would only select "
+                f"{metadata.pod_name(spec)}"
+            )
         else:
             continue
         yield ClusterError(
             "cluster.foreign",
-            f"{ref} cannot be adopted: its clients would lose their data",
+            f"cannot adopt {ref}, because its clients would lose access to their data",
             why=why,
-            do=f"{_migration(spec, facts)}; or, if nobody needs their data, stop the pods that it "
-            f"selects: {facts.commands.kubectl('get', 'pods')}",
+            do=f"{_migration(spec, facts)}\n"
+            "Or, if their data is not needed, find and stop the pods that the Service "
+            "selects:\n"
+            f"  {facts.commands.kubectl('get', 'pods')}",
         )
 
 
 def _migration(spec: Spec, facts: Facts) -> str:
     """Return advice to migrate the jobs to a new deployment with another name."""
     migrate = facts.commands.sturdis("migrate", "--from", f"redis://{spec.name}")
-    return f"set another name in the spec and apply it, then {migrate}    moves the jobs"
+    return f"deploy under another name in sturdis.yaml, then move the jobs:\n  {migrate}"
 
 
 def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
@@ -140,12 +152,15 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if live is None or owners.is_ours(live):
         return
     if release := owners.helm_release(live):
-        yield f"it belongs to the Helm release {release}, whose next upgrade would revert this"
+        yield (
+            f"the StatefulSet belongs to the Helm release {release}, and the next Helm upgrade "
+            "would revert this change"
+        )
     if old_name := _pod_domain(spec, facts, live):
         pod = metadata.pod_name(spec)
         yield (
-            f"the DNS name {pod}.{old_name} will stop working. If clients use it, switch them to "
-            f"the Service {spec.name} first"
+            f"the DNS name {pod}.{old_name} will stop working\n"
+            f"if clients use it, switch them to the Service {spec.name} first"
         )
     containers = live["spec"]["template"]["spec"]["containers"]
     words = [word for container in containers for word in _command_line(container)]
@@ -153,7 +168,7 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if isinstance(facts.running, RunningServer) and facts.running.needs_password is not None:
         has_password = facts.running.needs_password
     if spec.access.password_secret is None and has_password:
-        yield "the running server requires a password; with this spec it would not"
+        yield "the running server requires a password, but the new one will not"
 
 
 def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
@@ -172,11 +187,14 @@ def _command_line(container: Mapping[str, Any]) -> list[str]:
 def _why_not_found(container: Mapping[str, Any], mount: Mapping[str, Any]) -> str:
     words = _command_line(container)
     if mount.get("subPath"):
-        return f"its data is in {mount['subPath']} of the volume, ours in its root"
+        return (
+            f"its data is in the subdirectory {mount['subPath']}, but Sturdis expects it in the "
+            "root of the volume"
+        )
     for option, value in itertools.pairwise((*words, "")):
         is_top = option == "--dir" and value.rstrip("/") == mount["mountPath"].rstrip("/")
         if option in ELSEWHERE and not is_top:
-            return f"its server runs with {option} {value}: ours would not find its files"
+            return f"it runs with {option} {value}, so the new server would not find its files"
     return ""
 
 
@@ -217,19 +235,28 @@ def data_template(stateful_set: Manifest) -> Manifest | None:
 def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
     wanted = metadata.claim_name(spec)
     if not claim:
-        why = f"it keeps its data in no claim, and loses it with the pod; ours is {wanted}"
+        why = (
+            "its data is not in a PVC, and is lost when the pod is replaced. The new server uses "
+            f"PVC {wanted}"
+        )
         return refused(spec, why, _migration(spec, facts))
     return refused(
         spec,
-        f"it keeps its data in claim {claim}; ours is {wanted}, and a claim cannot be renamed",
-        f"set storage.existingClaim: {claim} in the spec. That rules out topology: sentinel; if "
-        f"you will need it, {_migration(spec, facts)}",
+        (
+            f"its data is in PVC {claim}, but the new server uses {wanted}, and a PVC cannot be "
+            "renamed"
+        ),
+        (
+            f"set storage.existingClaim: {claim} in sturdis.yaml. That rules out topology: "
+            "sentinel.\n"
+            f"If you will need Sentinel, {_migration(spec, facts)}"
+        ),
     )
 
 
 def refused(spec: Spec, why: str, do: str) -> ClusterError:
     """Return the error that the existing StatefulSet cannot be adopted with its data."""
-    what = f"statefulset/{spec.name} cannot be adopted with its data"
+    what = f"cannot adopt statefulset/{spec.name} with its data"
     return ClusterError("cluster.claim", what, why=why, do=do)
 
 
@@ -243,9 +270,10 @@ def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
         yield DataError(
             "data.newer_server",
             move.why,
-            why=f"{spec.name}-0 runs {old}, the spec has {specs.engine_image(spec)}",
-            do=f"set engine.image in the spec to {old}, or to a newer release of it; or "
-            f"{_migration(spec, facts)}",
+            why=f"{spec.name}-0 runs {old}, and the config file specifies "
+            f"{specs.engine_image(spec)}",
+            do=f"set engine.image in sturdis.yaml to {old} or a newer version of it.\n"
+            f"Or {_migration(spec, facts)}",
         )
 
 
@@ -257,15 +285,15 @@ def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if old is not None:
         move = _judge_move(spec, facts, old)
         if move.why:
-            doubt = "; the pod does not start on data that it cannot read"
+            doubt = ". The pod will not start if it cannot read the data"
             yield move.why + (doubt if move.verdict is MoveVerdict.UNKNOWN else "")
         return
     live = facts.stateful_set(spec)
     image = None if live is None else _image(live["spec"]["template"]["spec"])
     if image is not None and _judge_move(spec, facts, image).verdict is MoveVerdict.FORBIDDEN:
         yield (
-            f"no server is running, so it is unknown which one wrote the data; if it was {image}, "
-            f"{specs.engine_image(spec)} will not start on it"
+            "no server is running, so Sturdis cannot tell which version wrote the data. If it "
+            f"was {image}, {specs.engine_image(spec)} will not start"
         )
 
 
@@ -337,7 +365,7 @@ def parse(text: str) -> Persistence | Unseen:
     """Read `INFO persistence`, `INFO server`, and a line `config-NAME:VALUE` for each setting."""
     fields = replies.parse(text)
     if "aof_enabled" not in fields:
-        return Unseen(text.strip().partition("\n")[0].strip() or "it did not answer")
+        return Unseen(text.strip().partition("\n")[0].strip() or "the server did not respond")
     flags = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
     settings = {key.removeprefix(SETTING): value for key, value in fields.items() if value}
     return Persistence(
@@ -370,7 +398,7 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     container = server_container(pod_spec)
     if container is None:
         yield refused(
-            spec, "no container mounts a persistent volume, so its data is not in a claim",
+            spec, "no container mounts a persistent volume, so its data is not in a PVC",
             _migration(spec, facts),
         )  # fmt: skip
         return
@@ -380,21 +408,30 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         folder = data_folder(container, data_volume(pod_spec))
         yield from _wrong_persistence(spec, facts, container, facts.persistence, folder)
     elif not _is_on_by_arguments(container):
-        why = facts.persistence.reason if facts.persistence else "it does not run"
+        why = facts.persistence.reason if facts.persistence else "the server is not running"
         yield refused(
-            spec, f"its server does not say whether its data is in an append-only file: {why}",
-            f"make sure that it runs and `{_redis_cli(spec, facts, container, 'ping')}` answers "
-            "PONG, with REDISCLI_AUTH in the container if it has a password; or start it with "
-            f"--appendonly yes; then {facts.adopt_command}",
-        )  # fmt: skip
+            spec,
+            f"cannot check whether its data is in an append-only file: {why}",
+            (
+                "start the server with --appendonly yes, or make sure that it is running and "
+                "replies PONG to this command. If it has a password, REDISCLI_AUTH must be set in "
+                "the container:\n"
+                f"  {_redis_cli(spec, facts, container, 'ping')}\n"
+                "Then try again:\n"
+                f"  {facts.adopt_command}"
+            ),
+        )
 
 
 def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     """Warn if the server could not be queried, so that only its arguments show an AOF."""
     if _former_pod_spec(spec, facts) is None or isinstance(facts.persistence, Persistence):
         return
-    why = facts.persistence.reason if facts.persistence else "it does not run"
-    yield f"only --appendonly yes shows that it has an append-only file; it was not asked: {why}"
+    why = facts.persistence.reason if facts.persistence else "the server is not running"
+    yield (
+        "assuming that the server has an append-only file because it runs with --appendonly yes. "
+        f"It could not be queried: {why}"
+    )
 
 
 def _former_pod_spec(spec: Spec, facts: Facts) -> Mapping[str, Any] | None:
@@ -423,35 +460,42 @@ def _wrong_persistence(
     for name, value in persistence.settings.items():
         if value.rstrip("/") != ours[name]:
             yield refused(
-                spec, f"its server runs with {name} {value}, not {ours[name]}",
-                "move its files to the root of its volume, under Redis' default names",
-            )  # fmt: skip
+                spec,
+                f"it runs with {name} {value}, but Sturdis expects {ours[name]}",
+                (
+                    "move the data files to the root of the volume, and give them Redis' default "
+                    "names"
+                ),
+            )
     cli = functools.partial(_redis_cli, spec, facts, container)
-    wait = f"`{cli('info', 'persistence')}` until it says aof_rewrite_in_progress:0"
-    then = f"then {wait}; then {facts.adopt_command}"
+    wait = f"wait until this reports aof_rewrite_in_progress:0:\n  {cli('info', 'persistence')}"
+    again = f"try again:\n  {facts.adopt_command}"
+    then = f"Then {wait}\nThen {again}"
     if not persistence.is_on:
         yield refused(
-            spec, "its server keeps no append-only file (appendonly no), and ours needs one",
-            "if its volume holds an appendonlydir or appendonly.aof, copy that first, since "
-            f"the server replaces it; {cli('config', 'set', 'appendonly', 'yes')}; {then}",
-        )  # fmt: skip
+            spec,
+            "its append-only file is turned off (appendonly no), and the new server needs one",
+            "if the volume contains an appendonlydir or appendonly.aof, back that up first, "
+            "because the server will overwrite it. Turn on the append-only file:\n"
+            f"  {cli('config', 'set', 'appendonly', 'yes')}\n{then}",
+        )
     elif persistence.is_rewriting:
-        yield refused(
-            spec, "its server is still writing its append-only file",
-            f"{wait}; then {facts.adopt_command}",
-        )  # fmt: skip
+        yield refused(spec, "it is still rewriting its append-only file", f"{wait}\nThen {again}")
     elif persistence.has_failed:
         yield refused(
-            spec, "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
-            f"make room on the volume, {cli('bgrewriteaof')}; {then}",
-        )  # fmt: skip
+            spec,
+            "the last rewrite of its append-only file failed (aof_last_bgrewrite_status)",
+            f"free up space on the volume, and start a rewrite:\n  {cli('bgrewriteaof')}\n{then}",
+        )
     elif persistence.databases > servers.DATABASES:
         yield refused(
             spec,
-            f"its server has {persistence.databases} databases, and ours {servers.DATABASES}: what "
-            "the append-only file says of the others would change the first ones",
-            f"move away what is in databases {servers.DATABASES} and up; {cli('bgrewriteaof')}; "
-            f"{wait}; then start it with databases {servers.DATABASES}, and {facts.adopt_command}",
+            f"it has {persistence.databases} databases, but the new server has "
+            f"{servers.DATABASES}. Commands in the append-only file for the extra databases would "
+            "be applied to the wrong ones",
+            f"move all data out of databases {servers.DATABASES} and higher, and start a rewrite:\n"
+            f"  {cli('bgrewriteaof')}\nThen {wait}\n"
+            f"Then restart the server with databases {servers.DATABASES}, and {again}",
         )
 
 
@@ -467,10 +511,18 @@ def _single_file(spec: Spec, facts: Facts, container: Mapping[str, Any]) -> Clus
     image = f"{container['name']}=redis:{MULTI_PART}.0"
     convert = facts.commands.kubectl("set", "image", f"statefulset/{spec.name}", image)
     return refused(
-        spec, f"its Redis is older than {MULTI_PART}.0 and keeps a single append-only file",
-        f"let Redis {MULTI_PART}.0 convert it: {convert}; when that serves, "
-        + facts.adopt_command,
-    )  # fmt: skip
+        spec,
+        (
+            f"it runs a Redis version older than {MULTI_PART}.0, which uses a single append-only "
+            "file"
+        ),
+        (
+            f"upgrade to Redis {MULTI_PART}.0, which converts the file:\n"
+            f"  {convert}\n"
+            "When the server is ready, try again:\n"
+            f"  {facts.adopt_command}"
+        ),
+    )
 
 
 def _is_on_by_arguments(container: Mapping[str, Any]) -> bool:

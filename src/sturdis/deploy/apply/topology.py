@@ -35,7 +35,6 @@ from sturdis.model.render import (
 from sturdis.model.render.proxy import workload_ref
 from sturdis.model.spec import Access, Spec
 from sturdis.model.spec.proxy import Proxy
-from sturdis.text.invocation import sturdis
 
 
 def group_refs(spec: Spec) -> list[Ref]:
@@ -73,14 +72,17 @@ def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
     if hand_over.has_sentinels(live):
         yield _refusal(
             spec,
-            "it has sentinels of its own, and any of its servers may have the newest jobs",
-            "use another name in the spec, apply it, and move the jobs: docs/migrate.md",
+            "it runs its own sentinels, and any of its servers may have the newest jobs",
+            "deploy under another name in sturdis.yaml, then move the jobs (see docs/migrate.md)",
         )
     elif metadata.is_replicated(spec):
         yield _refusal(
             spec,
-            "it was not applied by sturdis apply",
-            f"take it over with topology: single first ({facts.adopt_command}), then change that",
+            "it was not created by `sturdis apply`",
+            (
+                "adopt it with topology: single first, and change the topology afterwards:\n"
+                f"  {facts.adopt_command}"
+            ),
         )
 
 
@@ -94,8 +96,8 @@ def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
     if spec.storage.existing_claim or not live["spec"].get("volumeClaimTemplates"):
         yield _refusal(
             spec,
-            f"with storage.existingClaim {metadata.pod_name(spec)} would get another volume",
-            "use another name in the spec, apply it, and move the jobs: docs/migrate.md",
+            f"with storage.existingClaim, {metadata.pod_name(spec)} would get a different volume",
+            "deploy under another name in sturdis.yaml, then move the jobs (see docs/migrate.md)",
         )
     if scales_in(spec, facts):
         yield from _scale_in_objections(spec, facts)
@@ -113,9 +115,9 @@ def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
     if facts.stateful_set(spec) is None and facts.pod is None:
         raise ClusterError(
             "cluster.not_found",
-            f"namespace {spec.namespace} has no statefulset/{spec.name}",
-            why="--prepare works on the servers that run",
-            do="name their cluster with --context, and their environment with --env",
+            f"statefulset/{spec.name} does not exist in namespace {spec.namespace}",
+            why="--prepare only works on a running deployment",
+            do="select the deployment's cluster with --context, and its environment with --env",
         )
     if objection := next(objections(spec, facts), None):
         raise objection
@@ -126,10 +128,13 @@ def _scale_in_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if move.verb is Verb.BLOCKED:
         yield ClusterError(
             "cluster.not_serving",
-            f"{metadata.pod_name(spec)} cannot be made the only server now",
+            f"cannot make {metadata.pod_name(spec)} the only server right now",
             why=move.why,
-            do=f"{facts.commands.kubectl('get', 'pods')}    when they are ready, run this again; "
-            f"{sturdis()} doctor with topology: sentinel in the spec says why one is not",
+            do="wait until all pods are ready, then run this command again:\n"
+            f"  {facts.commands.kubectl('get', 'pods')}\n"
+            "To find out why a pod is not ready, set topology: sentinel in sturdis.yaml and "
+            "run:\n"
+            f"  {facts.commands.sturdis('doctor')}",
         )
 
 
@@ -139,34 +144,49 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
     if hand_over.secret_of(live) != secret or facts.logins:
         yield _refusal(
             spec,
-            f"the new servers log in with secret/{secret}, whose passwords {first} does not have",
-            f"{commands.sturdis('apply')}    first with topology: single and access: "
-            f"{{passwordSecret: {secret}}}; when clients have the password, change topology",
+            (
+                f"the new servers log in with the passwords in secret/{secret}, which {first} does "
+                "not use"
+            ),
+            (
+                f"first deploy topology: single with access: {{passwordSecret: {secret}}}:\n"
+                f"  {commands.sturdis('apply')}\n"
+                "Change the topology once all clients have the password"
+            ),
         )
     if facts.has_archiver:
         archiver = f"deployment/{pod_scripts.archive_name(spec)}"
-        then = "apply then creates one that follows a replica" if spec.archive.store else ""
+        then = "the next apply creates one that follows a replica" if spec.archive.store else ""
         yield _refusal(
             spec,
-            f"{archiver} still follows the server, and sentinels would take it for a replica",
-            f"{commands.kubectl('delete', archiver)}    "
-            f"{then or 'ends the archiving'}; the archive stays",
+            (
+                f"{archiver} is still replicating from the server, and the sentinels would mistake "
+                "it for a replica"
+            ),
+            (
+                "delete that Deployment. The existing backup is kept, and "
+                f"{then or 'no new backups are made'}:\n"
+                f"  {commands.kubectl('delete', archiver)}"
+            ),
         )
     if facts.pod and manifests.is_ready(facts.pod):
         return
     if facts.earlier_claims:
         yield ClusterError(
             "cluster.not_serving",
-            f"pod/{first} does not serve, and {facts.earlier_claims[0].name} has older data",
-            why="only a running server can show the new ones that their volumes are out of date",
-            do=f"{commands.sturdis('doctor')}    with topology: single says why; repair that first",
+            f"pod/{first} is not ready, and {facts.earlier_claims[0].name} contains older data",
+            why="the new servers need a running server to detect that their volumes are out of "
+            "date",
+            do="fix the pod first. To find the cause, set topology: single and run:\n"
+            f"  {commands.sturdis('doctor')}",
         )
     else:
         yield ClusterError(
             "cluster.not_serving",
             f"pod/{first} is not ready, so the change to Sentinel could not finish",
             why="the two new servers must copy its data before the rollout replaces it",
-            do=f"{commands.sturdis('doctor')}    with topology: single says why; fix that first",
+            do="fix the pod first. To find the cause, set topology: single and run:\n"
+            f"  {commands.sturdis('doctor')}",
         )
 
 
@@ -185,7 +205,7 @@ def _refuses_its_volume(pod: Manifest | None) -> bool:
 
 
 def _refusal(spec: Spec, why: str, do: str) -> SpecError:
-    what = f"statefulset/{spec.name} cannot become one with topology: {spec.topology}"
+    what = f"cannot change statefulset/{spec.name} to topology: {spec.topology}"
     return SpecError("spec.topology", what, why=why, do=do)
 
 
@@ -197,7 +217,7 @@ def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
             (member.name for member in facts.members if member.role == "master"), first.name
         )
         role = "stays master" if master == first.name else f"takes over from {master} as master"
-        yield Step(Action.HAND_OVER, first, note=f"it {role}, and failover is suspended")
+        yield Step(Action.HAND_OVER, first, note=f"this pod {role}, and failover is suspended")
     elif metadata.is_replicated(spec) and any(member.is_suspended for member in facts.members):
         yield Step(Action.RESUME, first, note="failover was suspended for topology: single")
 
@@ -257,12 +277,12 @@ def spare_last_master(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[
             wanted = step.manifest or {}
             held = wanted | {"spec": wanted["spec"] | {"updateStrategy": {"type": "OnDelete"}}}
             first = Ref(POD, metadata.pod_name(spec), spec.namespace)
-            note = "first, so that the master hands over only once"
+            note = "replaced first, so that the master changes only once"
             ordered += [
-                replace(step, manifest=held, note="its rollout is held back"),
+                replace(step, manifest=held, note="the rollout is paused"),
                 Step(Action.REPLACE, first, uid=pod["metadata"]["uid"], note=note),
                 Step(Action.AWAIT, step.ref, note=f"until {first.name} is ready"),
-                replace(step, changes=(), note="its rollout continues"),
+                replace(step, changes=(), note="the rollout continues"),
             ]
         else:
             ordered.append(step)
@@ -282,13 +302,13 @@ def _leftovers(facts: Facts) -> Iterator[Step]:
     for ref, live in reversed(list(facts.leftovers.items())):
         if owners.is_ours(live):
             uid = live["metadata"]["uid"]
-            yield Step(Action.REMOVE, ref, uid=uid, note="the spec no longer has it")
+            yield Step(Action.REMOVE, ref, uid=uid, note="no longer in the config file")
 
 
 def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
-    note = "its data is out of date: it is set aside, and the server copies the master"
+    note = "its data is out of date, so it is set aside and the server syncs from the master"
     if scales_in(spec, facts):
-        note = "no longer used, and yours to delete"
+        note = "no longer used; you can delete it"
     if is_changed(spec, facts):
         yield from (Step(Action.KEEP, ref, note=note) for ref in facts.earlier_claims)
 
@@ -299,7 +319,7 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
         yield plain.SCRIPT_REMOVED
     if crowded := placement.quorum_on_one_node(facts.nodes, facts.commands):
-        yield "; ".join(crowded)
+        yield "\n".join(crowded)
     if scales_in(spec, facts):
         yield hand_over.sentinel_clients_warning(spec)
     elif scales_out(spec, facts) and not metadata.has_proxy(spec):
@@ -325,7 +345,7 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
         notices.append(downtime.restart_notice(spec, hands_over=hands_over))
     elif workload_ref(spec) in rolled or _replaces_proxy(spec, steps):
         notices.append(downtime.PROXY_NOTICE)
-    return "; then ".join(notices)
+    return ". Then ".join(notices)
 
 
 def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:

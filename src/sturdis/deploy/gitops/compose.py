@@ -127,8 +127,9 @@ def warnings(spec: Spec) -> Iterator[str]:
     """Yield warnings of a missing password, a too old image, and settings that Compose lacks."""
     if spec.access.password_secret is None:
         yield (
-            f"{spec.name} has no password, so its port is published on {LOOPBACK} only; "
-            "access: {passwordSecret: NAME} in the spec adds one (docs/compose.md)"
+            f"{spec.name} has no password, so its port is only published on {LOOPBACK}\n"
+            f"to require a password, set access: {{passwordSecret: NAME}} in sturdis.yaml (see "
+            "docs/compose.md)"
         )
     yield from guards.too_old(spec)
     left_out = {
@@ -137,14 +138,15 @@ def warnings(spec: Spec) -> Iterator[str]:
         "storage.existingClaim": spec.storage.existing_claim,
     }
     for key in filter(left_out.get, left_out):
-        yield f"{key} applies to Kubernetes only, and is left out"
+        yield f"{key} only applies to Kubernetes, and is ignored"
 
 
 def shadowing_warning(name: str) -> str:
     """Return the warning for a file of `SHADOWED`."""
     return (
-        f"docker compose reads {COMPOSE} instead of {name}; to use both, render into another "
-        f"folder with -o DIR, remove this {COMPOSE}, and add include: [DIR/{COMPOSE}] to {name}"
+        f"Docker Compose will read {COMPOSE} instead of {name}\n"
+        f"to use both, render into another directory with -o DIR, delete this {COMPOSE}, and add "
+        f"include: [DIR/{COMPOSE}] to {name}"
     )
 
 
@@ -159,13 +161,15 @@ def checked(plan: RenderPlan, spec: Spec, environment: str | None, existing: str
     problems = []
     if environment is None and (recorded := ENVIRONMENT.match(existing)):
         problems.append(
-            f"{COMPOSE} was rendered with --env {recorded[1]}; pass that again, or it loses the "
-            "settings of that environment"
+            f"{COMPOSE} was rendered with --env {recorded[1]}, and would lose that environment's "
+            "settings\n"
+            f"pass --env {recorded[1]} again"
         )
     if name != _unique_name(spec):
         problems.append(
-            f"the name or namespace has changed, so the server would start on a new, empty volume; "
-            f"the jobs are in {name}-data, and {guards.MIGRATE}"
+            "the name or namespace has changed, so the server would start on a new, empty "
+            "volume\n"
+            f"the jobs stay in the volume {name}-data, so {guards.MIGRATE}"
         )
     if "archiver" in roles and not spec.archive.store:
         plan = replace(plan, warnings=(*plan.warnings, guards.ARCHIVER_REMOVED))
@@ -181,7 +185,7 @@ def _require_possible(spec: Spec) -> None:
     reasons = {
         "topology: sentinel": (
             metadata.is_replicated(spec),
-            "three servers on one host fail together",
+            "three servers on the same host would all fail together",
         ),
         "access.tlsSecret": (spec.access.tls_secret, "the certificate is in a Kubernetes Secret"),
     }
@@ -189,9 +193,10 @@ def _require_possible(spec: Spec) -> None:
         if is_set:
             raise SpecError(
                 "spec.invalid",
-                f"{setting} cannot be rendered for Compose",
+                f"{setting} is not supported with Docker Compose",
                 why=why,
-                do="remove it from the spec, or choose an environment without it: --env NAME",
+                do="remove it from sturdis.yaml, or select an environment that does not set it "
+                "with --env NAME",
             )
 
 

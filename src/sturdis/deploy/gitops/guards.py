@@ -18,13 +18,15 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.text.invocation import sturdis
 
-MIGRATE = f"{sturdis()} migrate moves them (docs/migrate.md)"
+MIGRATE = f"move them with `{sturdis()} migrate` (see docs/migrate.md)"
 
 ENVIRONMENT_FILE = re.compile(
     r"/overlays/([^/]+)/kustomization\.yaml$|/environments/([^/]+)\.yaml$"
 )
 
-ARCHIVER_REMOVED = "the archiver is removed, so the backups stop; archive.store keeps it"
+ARCHIVER_REMOVED = (
+    "this change removes the backup process, so backups will stop\nset archive.store to keep it"
+)
 
 
 class _Server(Struct, frozen=True):
@@ -51,8 +53,11 @@ def checked(
     old, new = (earlier.selected_environment(name, files) for files in (found, rendered))
     if old and new and old != new:
         pairs.append((old, new))
-        switched = f"the environment changes from {old} to {new}; --env or gitops.environment"
-        plan = replace(plan, warnings=(*plan.warnings, f"{switched} selects it"))
+        switched = (
+            f"the deployed environment changes from {old} to {new}\n"
+            "if that is not intended, select the environment with --env or gitops.environment"
+        )
+        plan = replace(plan, warnings=(*plan.warnings, switched))
     for old, new in pairs:
         spec, label = deployments[new].spec, new if old == new else f"{old} to {new}"
         before = _server(earlier.stateful_set(name, old, found))
@@ -86,12 +91,13 @@ def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderP
     for folder, sums in others.items():
         if origin and tree.origin_of(sums) == origin:
             problem = (
-                f"this spec was rendered as {folder}; under another name a second server starts "
-                f"on a new, empty volume, and the jobs stay with the first; {MIGRATE}"
+                f"this config file was previously rendered as {folder}. With a different name, a "
+                "second server starts on a new, empty volume\n"
+                f"the jobs stay on the first server, so {MIGRATE}"
             )
             plan = replace(plan, problems=(*plan.problems, problem))
         elif not tree.origin_of(sums):
-            warning = f"if this replaces {folder}, the jobs stay with that server; {MIGRATE}"
+            warning = f"if this replaces {folder}, the jobs stay on the old server\n{MIGRATE}"
             plan = replace(plan, warnings=(*plan.warnings, warning))
     return plan
 
@@ -102,8 +108,9 @@ def removed_environments(plan: RenderPlan) -> Iterator[str]:
         if change.new is None and (match := ENVIRONMENT_FILE.search(change.path)):
             name = match[1] or match[2]
             yield (
-                f"the environment {name} is removed, since the spec does not list it; to keep it, "
-                f"add {name}: {{}} below environments"
+                f"the environment {name} will be removed, because the config file does not list "
+                "it\n"
+                f"to keep it, add {name}: {{}} under environments"
             )
 
 
@@ -111,26 +118,29 @@ def too_old(*deployments: Spec) -> Iterator[str]:
     """Yield a warning for each image that is too old to start."""
     for image in dict.fromkeys(map(specs.engine_image, deployments)):
         if (server := servers.server_of(image)) and server.version < servers.OLDEST:
-            yield f"{image} will refuse to start: set engine.image to Redis 7.0 or newer, or Valkey"
+            yield (
+                f"{image} is too old and will not start\n"
+                "set engine.image to Redis 7.0 or newer, or to Valkey"
+            )
 
 
 def _with_data_checked(plan: RenderPlan, label: str, before: _Server, after: _Server) -> RenderPlan:
     if before.is_archived and not after.is_archived:
         plan = replace(plan, warnings=(*plan.warnings, f"{label}: {ARCHIVER_REMOVED}"))
     if before.has_sentinels != after.has_sentinels and before.is_plain != after.is_plain:
-        problem = f"{label}: {plain.NO_TOPOLOGY_CHANGE}; {plain.CHANGE_IN_TWO_STEPS}"
+        problem = f"{label}: {plain.NO_TOPOLOGY_CHANGE}\n{plain.CHANGE_IN_TWO_STEPS}"
         plan = replace(plan, problems=(*plan.problems, problem))
     elif after.is_plain and not before.is_plain:
         plan = replace(plan, warnings=(*plan.warnings, plain.SCRIPT_REMOVED))
     if before.place != after.place:
-        change = f"{before.place} becomes {after.place}, so a sync would remove the server and"
+        change = f"{before.place} changes to {after.place}, so a sync would remove the server and"
     elif after.creates_claim and before.claim != after.claim:
-        change = f"the claim becomes {after.claim}, so a sync would"
+        change = f"the PVC changes to {after.claim}, so a sync would"
     else:
         return plan
     problem = (
-        f"{label}: {change} start one on another volume; the jobs are in the claim "
-        f"{before.claim}, and {MIGRATE}"
+        f"{label}: {change} start a new server on a different volume\n"
+        f"the jobs stay in the PVC {before.claim}, so {MIGRATE}"
     )
     return replace(plan, problems=(*plan.problems, problem))
 

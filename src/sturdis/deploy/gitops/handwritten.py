@@ -32,18 +32,22 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
         return
     ours = {str(ref_of(manifest)) for manifest in objects.deployment(spec).values()}
     names = {f"{kind.lower()}/{name}" for kind, name, _labels in theirs if kind not in NEVER_PRUNED}
-    steps = [f"{commands.sturdis('apply', '--prepare')}    checks that the jobs will be found"]
+    steps = [
+        f"check that the new server will find the jobs:\n  {commands.sturdis('apply', '--prepare')}"
+    ]
     if pruned := sorted(names - ours):
         keep = commands.kubectl("annotate", *pruned, "argocd.argoproj.io/sync-options=Prune=false")
-        steps.append(f"{keep}    or the sync deletes these, also a claim with its data")
-    hand_in = f", then: kubectl apply -f {tree.APPS}/{spec.name}.yaml" * spec.gitops.application
-    steps.append(f"render with --yes, commit and push{hand_in}")
+        steps.append(
+            f"keep the sync from deleting these objects, including any PVC and its data:\n  {keep}"
+        )
+    hand_in = f", then apply the Application:\n  kubectl apply -f {tree.APPS}/{spec.name}.yaml"
+    steps.append(f"render with --yes, commit and push{hand_in * spec.gitops.application}")
     steps += hand_over.takeover_steps(spec, commands)
     yield (
-        f"{tree.APPS}/{spec.name} is a deployment that render did not write. Kubernetes cannot "
-        "change the selector of its StatefulSet, so a sync alone would cut its clients off. These "
-        "steps restart it once, and keep its jobs:"
-        + "".join(f"\n  {number}. {step}" for number, step in enumerate(steps, 1))
+        f"{tree.APPS}/{spec.name} contains a deployment that Sturdis did not render. Kubernetes "
+        "cannot change its StatefulSet's selector, so a sync alone would disconnect its clients\n"
+        "follow these steps, which restart the server once and keep its jobs:\n"
+        + hand_over.numbered(steps)
     )
 
 

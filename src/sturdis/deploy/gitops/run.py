@@ -22,7 +22,6 @@ from sturdis.model.render.operators import OperatorResources
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.model.spec.load import SHORT_SPEC_FILE, SPEC_FILE, STDIN, load_spec_file
-from sturdis.text.invocation import sturdis
 
 
 def rendered_objects(
@@ -105,7 +104,10 @@ def _plan(
     plan = replace(plan, problems=(*plan.problems, *guards.removed_environments(plan)))
     recorded = tree.origin_of(existing.get(sums_path, ""))
     if plan.changes and origin and recorded not in ("", origin) and (folder / recorded).is_file():
-        problem = f"this tree comes from another spec: --spec {os.path.relpath(folder / recorded)}"
+        problem = (
+            "these files were rendered from a different config file\n"
+            f"pass --spec {os.path.relpath(folder / recorded)}"
+        )
         plan = replace(plan, problems=(*plan.problems, problem))
     if sums_path not in existing:
         plan = guards.renamed(plan, origin, _neighbours(folder, sums_path))
@@ -219,7 +221,7 @@ def _write(root: Path, change: FileChange) -> None:
             return
         file.parent.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise _refused(file, "written", error) from error
+        raise _refused(file, "write", error) from error
     files.write_whole(str(file), change.new)
 
 
@@ -235,19 +237,20 @@ def _refuse_links(root: Path, file: Path) -> None:
         if os.path.islink(part):  # noqa: PTH114  a Path raises for a name that is too long
             raise OutputError(
                 "output.file",
-                f"{str(part)!r} is a link",
-                why="files outside the tree would be shown or overwritten",
-                do=f"{shell_command('rm', str(part))}, then {sturdis()} render; or name another "
-                "folder with -o DIR",
+                f"{str(part)!r} is a symlink",
+                why="following it could expose or overwrite files outside the output directory",
+                do="choose another directory with -o DIR, or delete the symlink and render "
+                "again:\n"
+                f"  {shell_command('rm', str(part))}",
             )
 
 
 def _refused(file: Path, action: str, error: OSError) -> OutputError:
     return OutputError(
         "output.file",
-        f"the file {str(file)!r} could not be {action}",
+        f"cannot {action} the file {str(file)!r}",
         why=error.strerror or str(error),
-        do="fix that, or name another folder with -o DIR",
+        do="fix the problem, or choose another directory with -o DIR",
     )
 
 
@@ -269,10 +272,11 @@ def _source(file: SpecFile, folder: Path) -> Source | None:
     if address is None:
         raise SpecError(
             "spec.no_repository",
-            "the Git repository for Argo CD is unknown",
-            why=f"{file.source} has no gitops.repoURL, and {str(folder)!r} is not in a work tree "
-            "with an origin",
-            do="add gitops: {repoURL: ADDRESS} to the spec, or git remote add origin ADDRESS; "
-            "without Argo CD, gitops: {application: false}",
+            "cannot determine the Git repository for the Argo CD Application",
+            why=f"{file.source} does not set gitops.repoURL, and {str(folder)!r} is not in a Git "
+            "repository with a remote named origin",
+            do="set gitops: {repoURL: ADDRESS} in sturdis.yaml, or add a remote with `git "
+            "remote add origin ADDRESS`. If you do not use Argo CD, set gitops: "
+            "{application: false}",
         )
     return Source(address, work_tree.folder if work_tree else "")

@@ -35,8 +35,10 @@ def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> It
 def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator[str]:
     if not workload.survives_torn_write(before):
         yield (
-            "if this server has ever started after a torn write, its restart could run finished "
-            f"jobs again. Before you push: {prepare}"
+            "if this server was ever started after an interrupted write, restarting it could run "
+            "finished jobs again\n"
+            "before you push, prepare the server:\n"
+            f"  {prepare}"
         )
     if hand_over.has_sentinels(before) == metadata.is_replicated(spec):
         return
@@ -44,13 +46,15 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
     first, secret = metadata.pod_name(spec), spec.access.password_secret
     if metadata.is_replicated(spec):
         yield (
-            f"one server becomes three, and {downtime.scale_out_notice(spec)}. Before you push, "
-            f"check the running server: {prepare}    ({RUNBOOK})"
+            f"this change replaces one server with three: {downtime.scale_out_notice(spec)}\n"
+            f"before you push, check the running server (see {RUNBOOK}):\n"
+            f"  {prepare}"
         )
         if secret != secret_before:
             yield (
-                f"do not push this: the new servers could not log in to {first}. First deploy "
-                f"topology: single with access: {{passwordSecret: {secret}}}"
+                "do not push this change: the new servers would not be able to log in to "
+                f"{first}\n"
+                f"first deploy topology: single with access: {{passwordSecret: {secret}}}"
             )
         if not metadata.has_proxy(spec):
             yield hand_over.plain_clients_warning(spec)
@@ -58,10 +62,15 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
             yield notice
         return
     yield (
-        f"three servers become one. A plain sync stops the master, whose last jobs {first} may "
-        f"lack, so {first} would refuse to start. Before you push: {prepare}    ({RUNBOOK})"
+        f"this change replaces three servers with one. A sync alone stops the master, and {first} "
+        "would refuse to start because it may be missing the latest jobs\n"
+        f"before you push, prepare the servers (see {RUNBOOK}):\n"
+        f"  {prepare}"
     )
     yield hand_over.sentinel_clients_warning(spec)
     if secret is None and not spec.access.open:
         kept = f"access: {{passwordSecret: {secret_before}}}"
-        yield f"the server loses its password; to keep it, add {kept} to the spec"
+        yield (
+            "the server will no longer require a password\n"
+            f"to keep the password, add {kept} to sturdis.yaml"
+        )

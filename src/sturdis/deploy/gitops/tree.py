@@ -313,19 +313,6 @@ class RenderPlan(Struct, frozen=True):
         """The edited files, which would be overwritten."""
         return tuple(change.path for change in self.changes if change.edited)
 
-    def __str__(self) -> str:
-        lines = (
-            f"{change.change.value:<9}{change.path}{_edited(change)}"
-            for change in self.changes
-            if change.path != self.sums_path
-        )
-        problems = (f"problem  {problem}" for problem in self.problems)
-        return "\n".join((*lines, *problems, *(f"note     {note}" for note in self.notes)))
-
-
-def _edited(change: FileChange) -> str:
-    return "    edited by hand: the edits would be lost" if change.edited else ""
-
 
 def plan(
     folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str], origin: str = ""

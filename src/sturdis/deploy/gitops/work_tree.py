@@ -82,9 +82,10 @@ def _git(folder: Path, *arguments: str) -> str | None:
 def _git_failed(folder: Path, why: str) -> SpecError:
     return SpecError(
         "spec.work_tree",
-        f"Git cannot describe the work tree around {str(folder)!r}",
+        f"cannot inspect the Git repository that contains {str(folder)!r}",
         why=why,
-        do="git status there says how to fix it; the Application needs the path in the work tree",
+        do="run `git status` in that directory, and fix the error it reports. The Argo CD "
+        "Application needs the directory's path in the repository",
     )
 
 

@@ -34,7 +34,6 @@ from sturdis.model.render.downtime import restart_notice
 from sturdis.model.spec import Spec
 from sturdis.model.spec.file import SpecFile
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 ON_A_NODE = "FileSystemResizePending"
 """Condition of a claim whose volume has grown, and whose file system a kubelet has yet to grow."""
@@ -228,7 +227,7 @@ def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -
     """Describe the pause of writes. Pods restart only if the old pod template is unknown."""
     if step is None or step.action is not Action.CREATE or isinstance(former, dict):
         return ""
-    return f"if the spec differs from what runs, {restart_notice(spec)}"
+    return f"if the config file differs from the running pod, {restart_notice(spec)}"
 
 
 def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:
@@ -310,7 +309,7 @@ def _stateful_set_step(
         if facts.pod is None:
             return None
         template = former if isinstance(former, dict) else None
-        note = "its pod is without one, as an earlier run was interrupted"
+        note = "the pod has no StatefulSet, because an earlier run was interrupted"
         return Step(Action.CREATE, ref, restored_set(rendered, template), note=note)
     if not _is_behind(spec, facts) and not live["metadata"].get("deletionTimestamp"):
         return None
@@ -322,7 +321,7 @@ def _stateful_set_step(
             units.canonical_bytes(wanted),
         ),
     )
-    note = "its volume template cannot be changed; its pod keeps running"
+    note = "its volume claim template cannot be changed; the pod keeps running"
     manifest = grown_set(live, wanted)
     return Step(Action.RECREATE, ref, manifest, live["metadata"]["uid"], changes, note=note)
 
@@ -344,20 +343,31 @@ def _warnings(
 ) -> Iterator[str]:
     if isinstance(facts.storage_class, Unseen):
         yield (
-            f"no right to read StorageClass {manifests.class_of(facts.claim)}: only trying will "
-            "show whether its volumes can grow"
+            f"cannot check whether StorageClass {manifests.class_of(facts.claim)} allows volume "
+            "expansion: no permission to read it"
         )
     if step is None or step.manifest is None:
         if facts.pod is None and set_of(spec, facts) is None:
-            yield f"there is no StatefulSet: run {sturdis()} apply when the claim has grown"
+            yield (
+                "the StatefulSet does not exist\n"
+                "create it after the PVC has been expanded:\n"
+                f"  {facts.commands.sturdis('apply')}"
+            )
         return
     if step.action is Action.CREATE and not isinstance(former, dict):
-        yield "the template of the running pod is unknown: it is replaced if the spec differs"
+        yield (
+            "the running pod's template is unknown, so the pod will be replaced if it differs "
+            "from the config file"
+        )
         return
     if others := other_changes(rendered, step.manifest):
         more = f" and {len(others) - 1} more" if len(others) > 1 else ""
         rest = f"{others[0]}{more}"
-        yield f"the spec changes more than the size; {sturdis()} apply does the rest: {rest}"
+        yield (
+            f"the config file changes more than the volume size: {rest}\n"
+            "apply the other changes afterwards:\n"
+            f"  {facts.commands.sturdis('apply')}"
+        )
 
 
 FAILED = ("ControllerResizeError", "NodeResizeError")
@@ -372,14 +382,14 @@ def grown(scene: DeploymentState, wanted: int) -> bool:
 def growth_stage(scene: DeploymentState, wanted: int) -> str:
     """Return what the wait is for, in a few words; `wanted` is in bytes."""
     if scene.claim is None:
-        return "the claim does not exist"
+        return "the PVC does not exist"
     conditions, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
     if ON_A_NODE in conditions:
-        return "the volume has grown; its node grows the file system"
+        return "the volume is expanded, and the node is resizing the file system"
     if AT_THE_STORAGE in conditions:
-        return "the storage grows the volume"
+        return "the storage driver is expanding the volume"
     actual, size = (units.canonical_bytes(item) for item in (actual_bytes(scene.claim), wanted))
-    return f"claim {name} has {actual} of {size}"
+    return f"PVC {name} is at {actual} of {size}"
 
 
 def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
@@ -394,17 +404,19 @@ def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble
 
 def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> Iterator[Trouble]:
     name = claim["metadata"]["name"]
-    describe = commands.kubectl("describe", "pvc", name)
+    describe = f"inspect the PVC:\n  {commands.kubectl('describe', 'pvc', name)}"
     event = latest(state, claim, "VolumeResizeFailed")
     failed = [condition for kind, condition in claim_conditions(claim).items() if kind in FAILED]
     if event is not None or failed:
         message = event["message"] if event is not None else failed[0].get("message", "")
-        yield Trouble("growing", f"the storage does not grow claim {name}", message, describe)
+        yield Trouble(
+            "growing", f"the storage driver failed to expand PVC {name}", message, describe
+        )
         return
     on_the_node = latest(state, state.pod, "FileSystemResizeFailed", "VolumeResizeFailed")
     if on_the_node is not None:
         yield Trouble(
-            "file system", f"the file system of claim {name} does not grow",
+            "file system", f"resizing the file system of PVC {name} failed",
             on_the_node["message"], describe,
         )  # fmt: skip
     elif ON_A_NODE in claim_conditions(claim):
@@ -412,18 +424,25 @@ def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> It
         pod = name if state.pod is None else state.pod["metadata"]["name"]
         restart = commands.kubectl("delete", "pod", pod.removeprefix("data-"))
         yield Trouble(
-            "file system", f"the file system of claim {name} has not grown yet",
-            pending or "its volume has",
-            f"wait; some drivers grow a volume only when its pod restarts: {restart}",
-        )  # fmt: skip
+            "file system",
+            f"the file system of PVC {name} has not been resized yet",
+            pending or "the volume is already expanded",
+            (
+                "wait for the resize. Some drivers only resize a volume when its pod restarts:\n"
+                f"  {restart}"
+            ),
+        )
     elif AT_THE_STORAGE not in claim_conditions(claim):
         expanding = latest(state, claim, "ExternalExpanding")
         yield Trouble(
-            "growing", f"nothing has begun to grow claim {name}",
+            "growing",
+            f"the expansion of PVC {name} has not started",
             expanding["message"] if expanding is not None else "no resizer has reported anything",
-            f"{describe}; check that the resizer of class {claim['spec'].get('storageClassName')} "
-            "runs, and read its log",
-        )  # fmt: skip
+            (
+                f"check that the resizer for class {claim['spec'].get('storageClassName')} is "
+                f"running, and read its log. Also {describe}"
+            ),
+        )
 
 
 def is_taken_over(scene: DeploymentState) -> bool:
@@ -456,9 +475,10 @@ def _objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if claim is None:
         yield ClusterError(
             "cluster.not_found",
-            f"claim {metadata.claim_name(spec)} does not exist",
-            why=f"namespace {spec.namespace} has no claim of that name",
-            do=f"{facts.commands.sturdis('apply')}    creates it with the size in the spec",
+            f"PVC {metadata.claim_name(spec)} does not exist",
+            why=f"namespace {spec.namespace} has no PVC with that name",
+            do="create the deployment, with the size in sturdis.yaml:\n"
+            f"  {facts.commands.sturdis('apply')}",
         )
         return
     yield from _foreign_objects(spec, facts)
@@ -487,7 +507,8 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
             "cluster.foreign",
             f"statefulset/{spec.name} belongs to {owner}",
             why="its controller would revert the change",
-            do=f"set the size there: {facts.commands.kubectl('edit', owner.lower())}",
+            do="change the size in the owner instead:\n"
+            f"  {facts.commands.kubectl('edit', owner.lower())}",
         )
     elif not (
         git_keeper_of(facts) or _helm_release(spec, facts) or kubernetes_owners.is_ours(live)
@@ -495,8 +516,11 @@ def _foreign_objects(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         patch = objections.grow_claim_command(spec, facts)
         yield objections.applied_by_others(
             Ref(STATEFUL_SET, spec.name, spec.namespace),
-            why="growing would re-create it",
-            do=f"{patch}, then {facts.adopt_command}",
+            why="expanding the volume would re-create the StatefulSet",
+            do="expand the PVC yourself:\n"
+            f"  {patch}\n"
+            "Then adopt the StatefulSet:\n"
+            f"  {facts.adopt_command}",
         )
 
 
@@ -506,9 +530,9 @@ def _unbound(facts: Facts, claim: Manifest) -> Iterator[ClusterError]:
         describe = facts.commands.kubectl("describe", "pvc", name)
         yield ClusterError(
             "cluster.not_grown",
-            f"claim {name} is {phase}: it has no volume yet",
-            why="only a bound claim can grow",
-            do=f"{describe}    shows what it waits for",
+            f"PVC {name} is {phase}, so it has no volume yet",
+            why="only a bound PVC can be expanded",
+            do=f"check what it is waiting for:\n  {describe}",
         )
 
 
@@ -517,9 +541,9 @@ def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
     if storage_class is None:
         yield ClusterError(
             "cluster.storage_class",
-            f"the cluster has no StorageClass {name}",
-            why="a volume can grow only if its class allows it",
-            do=f"create the class {name} again, with allowVolumeExpansion: true",
+            f"StorageClass {name} does not exist in this cluster",
+            why="a volume can only be expanded if its StorageClass allows it",
+            do=f"re-create StorageClass {name} with allowVolumeExpansion: true",
         )
     elif isinstance(storage_class, dict) and not storage_class.get("allowVolumeExpansion"):
         driver = storage_class.get("provisioner", "its driver")
@@ -527,10 +551,12 @@ def _class_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
         patch = facts.commands.kubectl(*allow, namespace="")
         yield ClusterError(
             "cluster.not_grown",
-            f"StorageClass {name} does not allow its volumes to grow",
+            f"StorageClass {name} does not allow volume expansion",
             why="allowVolumeExpansion: true is not set",
-            do=f"if {driver} supports it: {patch}; if not, move the jobs to a new deployment of "
-            f"{units.canonical_bytes(specs.storage_size(spec))}",
+            do=f"if {driver} supports expansion, enable it:\n"
+            f"  {patch}\n"
+            "Otherwise, move the jobs to a new deployment with a "
+            f"{units.canonical_bytes(specs.storage_size(spec))} volume",
         )
 
 

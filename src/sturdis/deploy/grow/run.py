@@ -179,10 +179,10 @@ def _wait(
     if isinstance(state, Progress):
         error = state.overdue(
             "cluster.not_grown",
-            f"the claim requests {growth.size}, and its volume has not grown after {seconds:g}s",
-            commands.kubectl("get", "pvc,events"),
+            f"the PVC requests {growth.size}, but its volume was not expanded within {seconds:g}s",
+            f"check the PVC and its events:\n  {commands.kubectl('get', 'pvc,events')}",
         )
-        error.do += f"; then {commands.sturdis('grow')}    continues from here"
+        error.do += f"\nThen continue the expansion:\n  {commands.sturdis('grow')}"
         raise error
 
 
@@ -193,9 +193,10 @@ def _kept_pod(live: Deployment | Member, growth: GrowPlan) -> Manifest | None:
             return state.pod
     raise ClusterError(
         "cluster.not_serving",
-        f"the new StatefulSet does not own its pod after {TAKEN_OVER_SECONDS:.0f}s",
-        why="the StatefulSet controller did not react",
-        do=growth.commands.kubectl("get", "statefulsets,pods,events"),
+        f"the new StatefulSet did not adopt its pod within {TAKEN_OVER_SECONDS:.0f}s",
+        why="the StatefulSet controller has not processed the change",
+        do="check the StatefulSet, its pods and the events:\n  "
+        + growth.commands.kubectl("get", "statefulsets,pods,events"),
     )
 
 

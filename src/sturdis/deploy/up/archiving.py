@@ -30,13 +30,8 @@ def refuse_idle_keep(request: "UpRequest") -> None:
     if request.archive is None:
         why, do = "no backup is configured", "add --archive STORE"
     elif not request.spec.archive.prove:
-        why, do = (
-            (
-                "old backups are only deleted after a restore test, and those tests are turned off",
-                "turned off",
-            ),
-            "remove `archive.prove: false` from sturdis.yaml",
-        )
+        why = "old backups are only deleted after a restore test, and those tests are turned off"
+        do = "remove `archive.prove: false` from sturdis.yaml"
     elif not request.keep:
         why, do = "its value is zero", "pass a duration such as 30d"
     else:

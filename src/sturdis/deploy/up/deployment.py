@@ -102,19 +102,10 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
             do="pass the deployment's config file with --spec FILE, or remove --promote",
         )
     reasons = {
-        "--adopt": (
-            request.adopt,
-            (
-                "the master accepts writes while any replica responds, even if the backup is behind",
-                "adopt",
-            ),
-        ),
+        "--adopt": (request.adopt, "its servers always exit together with Sturdis"),
         "--archive with archive.maxLoss": (
             request.archive is not None and request.spec.archive.max_loss is not None,
-            (
-                "the master accepts writes as long as any replica responds, even if the backup is "
-                "behind"
-            ),
+            "the master accepts writes while any replica responds, even if the backup is behind",
         ),
         "--bind": (request.bind is not None, "the sentinels advertise the servers as 127.0.0.1"),
         "--board": (board, "bull-board does not switch to the new master after a failover"),

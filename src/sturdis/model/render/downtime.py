@@ -17,7 +17,7 @@ FAILOVER_SECONDS = 10
 SWITCH_SECONDS = 2
 """Time from the start of a planned failover until clients write to the new master."""
 
-PROXY_NOTICE = "writes wait about 1 s: clients reconnect as the proxy's pods are replaced"
+PROXY_NOTICE = "writes pause for about 1s while the proxy pods are replaced and clients reconnect"
 
 
 def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
@@ -28,30 +28,32 @@ def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
         hands_over: Whether the running pods are known to hand over before they stop.
     """
     if metadata.is_replicated(spec) and hands_over:
-        return f"writes wait about {SWITCH_SECONDS} s when the master hands over to another pod"
+        return f"writes pause for about {SWITCH_SECONDS}s while another pod takes over as master"
     if metadata.is_replicated(spec):
         return (
-            f"writes wait about {FAILOVER_SECONDS} s each time that the master's pod is replaced, "
+            f"writes pause for about {FAILOVER_SECONDS}s each time the master's pod is replaced, "
             f"up to {metadata.SERVERS} times"
         )
-    return f"writes wait {_restart(spec)} while {metadata.pod_name(spec)} restarts"
+    return f"writes pause while {metadata.pod_name(spec)} restarts, for {_restart(spec)}"
 
 
 def scale_out_notice(spec: Spec) -> str:
     """Return how long writes wait when one server becomes three."""
     return (
-        f"writes wait about {FAILOVER_SECONDS} s, once: {metadata.pod_name(spec)} serves until "
-        "both new servers have copied it, and one of them takes over when it restarts"
+        f"writes pause once for about {FAILOVER_SECONDS}s. {metadata.pod_name(spec)} stays master "
+        "until both new servers have copied its data, and one of them takes over when it restarts"
     )
 
 
 def switch_notice(spec: Spec) -> str:
     """Return how long writes wait when the first pod is made master."""
-    return f"writes wait about {SWITCH_SECONDS} s while {metadata.pod_name(spec)} becomes master"
+    return (
+        f"writes pause for about {SWITCH_SECONDS}s while {metadata.pod_name(spec)} becomes master"
+    )
 
 
 def _restart(spec: Spec) -> str:
     rate = liveness.LOAD_BYTES_PER_SECOND
     longest = RESTART_SECONDS + math.ceil(specs.maxmemory(spec) / rate)
-    per_second = units.rounded_quantity(rate)
-    return f"about {RESTART_SECONDS} s, plus 1 s per {per_second} of data ({longest} s if full),"
+    per_second = units.human_bytes(rate)
+    return f"about {RESTART_SECONDS}s plus 1s per {per_second} of data ({longest}s if it is full)"

@@ -1,11 +1,14 @@
 """What `apply`, `render` and topology.sh share about a change of master, topology or owner."""
 
+from collections.abc import Iterable
+
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, pod_scripts
 from sturdis.model.render.redis_conf import PROMOTABLE, STURDIS
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
+from sturdis.text.units import capitalized
 
 SUSPENDED_DOWN_AFTER = 2_000_000_000
 """down-after-milliseconds of a sentinel that starts no failover: 23 days, which fits a C int."""
@@ -92,16 +95,21 @@ def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
     prepare = commands.sturdis("apply", "--prepare")
     return (
-        f"wait until the sync has failed on the StatefulSet, then: {orphan}",
-        f"if the pod has been replaced since it was prepared, label the new one: {prepare}",
-        f"if Argo CD has stopped retrying by then, press Sync, or: argocd app sync {spec.name}",
+        f"wait until the sync fails on the StatefulSet, then delete the StatefulSet:\n  {orphan}",
+        f"if the pod was replaced after you prepared it, label the new pod:\n  {prepare}",
+        f"if Argo CD has stopped retrying, click Sync, or run:\n  argocd app sync {spec.name}",
     )
+
+
+def numbered(steps: Iterable[str]) -> str:
+    """Return steps as a numbered list, in the form of advice."""
+    return "\n".join(f"{number}. {capitalized(step)}" for number, step in enumerate(steps, 1))
 
 
 def sentinel_clients_warning(spec: Spec) -> str:
     """Return the warning for three servers that become one."""
     return (
-        f"port {SENTINEL_PORT} closes: clients that ask the sentinels must connect to "
+        f"port {SENTINEL_PORT} will be closed. Clients that use Sentinel must connect to "
         f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} instead"
     )
 
@@ -109,6 +117,6 @@ def sentinel_clients_warning(spec: Spec) -> str:
 def plain_clients_warning(spec: Spec) -> str:
     """Return the warning for one server that becomes three without a proxy."""
     return (
-        f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} closes, as proxy.image is null: clients "
-        f"must ask the sentinels on port {SENTINEL_PORT} instead"
+        f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} will be closed, because proxy.image is "
+        f"null. Clients must use Sentinel on port {SENTINEL_PORT} instead"
     )

@@ -17,16 +17,18 @@ def narrowing_warnings(spec: Spec, existing: object) -> Iterator[str]:
     if any(_admits_every_namespace(rule) for rule in _rules(existing, "redis")):
         namespaces = ", ".join(dict.fromkeys((spec.namespace, *spec.access.client_namespaces)))
         yield (
-            f"{policy} gets narrower: it admitted pods labelled "
-            f"{_selector(metadata.client_label(spec))} from every namespace, and will admit them "
-            f"only from {namespaces}; before you deploy it, list every other namespace with "
-            "clients in access.clientNamespaces of the spec"
+            f"{policy} becomes stricter: it allowed pods labeled "
+            f"{_selector(metadata.client_label(spec))} from every namespace, and will only allow "
+            f"them from {namespaces}\n"
+            "before you deploy it, add every other namespace with clients to "
+            "access.clientNamespaces in sturdis.yaml"
         )
     if any(not rule.get("from") for rule in _rules(existing, "metrics")):
         yield (
-            f"{policy} gets narrower: anyone could read the metrics, and only pods labelled "
-            f"{_selector(network.PROMETHEUS)} will; any other scraper needs a NetworkPolicy of "
-            "your own that admits it to the port metrics"
+            f"{policy} becomes stricter: any pod could read the metrics, and now only pods "
+            f"labeled {_selector(network.PROMETHEUS)} can\n"
+            "if you have another scraper, add your own NetworkPolicy that allows it to reach the "
+            "port named metrics"
         )
 
 

@@ -148,14 +148,14 @@ def access_warnings(spec: Spec) -> Iterator[str]:
     if spec.access.password_secret is None and metadata.is_replicated(spec):
         keys = f"{metadata.PASSWORD_KEY}, {metadata.EXPORTER_KEY} and {metadata.STURDIS_KEY}"
         yield (
-            f"{spec.name} needs the Secret {metadata.secret_name(spec)} with the keys {keys}; "
-            f"{sturdis()} apply makes it"
+            f"{spec.name} needs the Secret {metadata.secret_name(spec)} with the keys {keys}, "
+            f"which `{sturdis()} apply` creates"
         )
     elif spec.access.password_secret is None:
         reached = "every pod with its client label" if spec.access.network_policy else "every pod"
         yield (
-            f"{spec.name} has no password: {reached} may read and delete all jobs; "
-            "passwordSecret: NAME below access in the spec closes it"
+            f"{spec.name} has no password, so {reached} can read and delete all jobs\n"
+            f"to require a password, set access: {{passwordSecret: NAME}} in sturdis.yaml"
         )
 
 
@@ -163,9 +163,15 @@ def lost_node_notice(spec: Spec) -> str:
     """Return advice on how clients can detect a lost node; empty if the proxies do that."""
     if metadata.has_proxy(spec) and spec.proxy.every_node:
         return ""
-    notice = "clients need socketTimeout, or they hang for up to 15 minutes when a node is lost"
+    notice = (
+        "set socketTimeout in your clients, or they can hang for up to 15 minutes when a node "
+        "goes down"
+    )
     if spec.proxy.image is not None:
-        notice += f"; on port {REDIS_PORT}, proxy.everyNode: true in the spec also prevents that"
+        notice += (
+            f". For clients on port {REDIS_PORT}, setting proxy.everyNode: true in sturdis.yaml "
+            "also prevents this"
+        )
     return notice
 
 

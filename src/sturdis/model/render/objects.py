@@ -49,9 +49,10 @@ def require_single(spec: Spec) -> None:
     if metadata.is_replicated(spec):
         raise SpecError(
             "spec.topology",
-            f"this command cannot work on a deployment with topology: {spec.topology}",
-            why="it knows only one server in a cluster",
-            do="use kubectl for it; apply, verify, doctor, connect and cli know several servers",
+            f"this command does not support deployments with topology: {spec.topology}",
+            why="in Kubernetes, it only works with a single server",
+            do="use kubectl instead. The commands apply, verify, doctor, connect and cli do "
+            "support Sentinel",
         )
 
 

@@ -15,7 +15,6 @@ from sturdis.model.render import metadata, network, workload
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 LONGEST_NAME = 40
 """Maximum length of the spec's name. Operators append up to 23 characters, and the limit is 63."""
@@ -44,9 +43,9 @@ def _refuse_unsupported(spec: Spec, form: str) -> None:
     if reasons := [problem for problem, applies in problems.items() if applies]:
         raise UsageError(
             "usage",
-            f"this spec cannot be rendered with --as {form}",
+            f"cannot render this config file with --as {form}",
             why="; ".join(reasons),
-            do=f"{sturdis()} render --as FORM --spec FILE, with a spec without that",
+            do="change these settings, or pass another config file with --spec FILE",
         )
 
 
@@ -418,16 +417,18 @@ def _refuse_unstartable(spec: Spec, name: str) -> None:
     if specs.maxmemory(spec) < LEAST_MEMORY:
         raise UsageError(
             "usage",
-            "this spec has too little memory for Dragonfly",
-            why=f"it does not start with a maxmemory below {units.rounded_quantity(LEAST_MEMORY)}",
-            do="memory: {limit: 512Mi} in the spec, or more",
+            "the memory limit is too low for Dragonfly",
+            why="Dragonfly does not start with a maxmemory below "
+            f"{units.rounded_quantity(LEAST_MEMORY)}",
+            do="set memory: {limit: 512Mi} or more in sturdis.yaml",
         )
     if name.startswith("dfly-"):
         raise UsageError(
             "usage",
             f"Dragonfly cannot run under the name {spec.name}",
-            why="Kubernetes sets variables DFLY_* for such a Service, and Dragonfly exits on them",
-            do="name: NAME in the spec, with another first word than dfly",
+            why="Kubernetes would set DFLY_* environment variables for a Service with this name, "
+            "which make Dragonfly exit",
+            do="set a name in sturdis.yaml that does not start with dfly",
         )
 
 

@@ -37,12 +37,14 @@ FIELDS = {
 ALERTS = ("RedisDown", "RedisMemoryHigh", "RedisConnectionsHigh")
 
 SCRIPT_REMOVED = (
-    "profile: plain removes the check for damaged files before each start, and most alerts "
-    "(docs/kubernetes.md#choose-a-profile)"
+    "profile: plain removes the startup check for damaged files, and most alerts (see "
+    "docs/kubernetes.md#choose-a-profile)"
 )
 
-NO_TOPOLOGY_CHANGE = "profile: plain lacks the start script that makes a change of topology safe"
-CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it serves"
+NO_TOPOLOGY_CHANGE = (
+    "profile: plain does not include the startup script that makes a topology change safe"
+)
+CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it is ready"
 
 USERS = (
     # A server that loads a transaction skips what the default user may not run, and no start

@@ -17,7 +17,7 @@ from sturdis.model.render import metadata, redis_conf, sentinel_conf
 from sturdis.model.render.redis_conf import User
 from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT
 from sturdis.model.spec import Spec
-from sturdis.text.units import rounded_quantity
+from sturdis.text.units import human_bytes
 
 REFUSALS = (
     "access.no_password",
@@ -455,10 +455,10 @@ def queue_script(spec: Spec) -> str:
     if len(script) > MOST_BYTES:
         raise SpecError(
             "spec.invalid",
-            f"monitoring.queues: {len(spec.monitoring.queues)} names are too long",
-            why=f"the script for them has {rounded_quantity(len(script))}, and the maximum is "
-            f"{rounded_quantity(MOST_BYTES)}",
-            do="name fewer queues: only those whose depth should raise an alert",
+            f"monitoring.queues is too long ({len(spec.monitoring.queues):,} queue names)",
+            why=f"the script that counts their jobs would be {human_bytes(len(script))}, and the "
+            f"maximum is {human_bytes(MOST_BYTES)}",
+            do="list only the queues whose depth you want alerts for",
         )
     return script
 

@@ -21,25 +21,31 @@ def require_possible(spec: Spec) -> None:
     if not metadata.is_replicated(spec):
         return
     problems = {
-        "access.open": (spec.access.open, "sentinels take servers over that have no password"),
+        "access.open": (
+            spec.access.open,
+            "without a password, anyone could take control of the servers through the sentinels",
+        ),
         "access.tlsSecret": (
             spec.access.tls_secret and not metadata.has_proxy(spec),
-            "sentinels name the port without TLS, and there is no proxy",
+            "the sentinels advertise the port without TLS, and there is no proxy",
         ),
         "storage.existingClaim": (spec.storage.existing_claim, "each server needs its own volume"),
-        "monitoring.board.image": (spec.monitoring.board.image, "the page knows one server"),
+        "monitoring.board.image": (
+            spec.monitoring.board.image,
+            "bull-board only supports a single server",
+        ),
         "archive.maxLoss": (
             spec.archive.store and spec.archive.max_loss,
-            "the master accepts writes while any replica answers, whatever the archive has",
+            "the master accepts writes while any replica responds, even if the backup is behind",
         ),
     }
     for key, (is_set, why) in problems.items():
         if is_set:
             raise SpecError(
                 "spec.topology",
-                f"{key} does not go with topology: sentinel in a cluster",
+                f"{key} cannot be used with topology: sentinel in Kubernetes",
                 why=why,
-                do=f"remove {key} from the spec, or set topology: single",
+                do=f"remove {key} from sturdis.yaml, or set topology: single",
             )
 
 

@@ -17,7 +17,6 @@ from sturdis.model.spec.failover import Failover
 from sturdis.model.spec.forms import (
     DNS_LABEL,
     LABEL_VALUE,
-    ONE_WORD,
     QUEUE_NAME,
     SHORT_NAME,
     WEB_ADDRESS,
@@ -30,6 +29,7 @@ from sturdis.model.spec.forms import (
     Subdomain,
 )
 from sturdis.model.spec.forms import Section as Section
+from sturdis.model.spec.gitops import GitOps as GitOps
 from sturdis.model.spec.proxy import Proxy
 from sturdis.model.spec.watch import Watch
 from sturdis.text import units
@@ -45,16 +45,17 @@ class Engine(Section, frozen=True):
     kind: Annotated[
         Literal["redis", "valkey"],
         Meta(
-            description="Which server: redis or valkey; both are tested "
-            "(docs/decisions/servers.md). Default redis. `up` runs a server of this machine: see "
+            description="Server to run: redis or valkey. Default redis. Both are tested "
+            "(docs/decisions/servers.md). `sturdis up` uses a local binary instead: see "
             "--server."
         ),
     ] = "redis"
     image: Annotated[
         Image | None,
         Meta(
-            description="Container image of the server, with a fixed tag or a digest, never "
-            "`latest` (docs/decisions/spec.md). Default: a release without known vulnerabilities."
+            description="Container image for the server, with a fixed tag or a digest. Default: a "
+            "version without known vulnerabilities. The tag `latest` is not allowed "
+            "(docs/decisions/spec.md)."
         ),
     ] = None
 
@@ -65,24 +66,25 @@ class Storage(Section, frozen=True):
     storage_class: Annotated[
         StorageClass | None,
         Meta(
-            description='StorageClass of the volume; null or "": the cluster\'s default. Default '
-            "longhorn-replicated: there is only one Redis, so the storage keeps three copies "
-            "(docs/decisions/kubernetes.md)."
+            description='StorageClass for the volume; null or "" uses the cluster\'s default. '
+            "Default longhorn-replicated. With a single Redis server, the storage provides the "
+            "redundancy by keeping three copies (docs/decisions/kubernetes.md)."
         ),
     ] = msgspec.field(default="longhorn-replicated", name="class")
     size: Annotated[
         Bytes,
         Meta(
-            description="Size of the volume, in bytes: at least 3 times maxmemory, for the base, "
-            "an increment and the next base, and 5 times if writes never pause "
-            "(docs/decisions/spec.md). Default 10Gi; 5Gi in the environment stage, 20Gi in prod."
+            description="Size of the volume, in bytes. Default 10Gi; 5Gi in the stage environment "
+            "and 20Gi in prod. It must be at least 3 times maxmemory, to leave room for an AOF "
+            "rewrite. Use 5 times if writes never pause (docs/decisions/spec.md)."
         ),
     ] = "10Gi"
     existing_claim: Annotated[
         Subdomain | None,
         Meta(
-            description="Volume claim to use instead of a new one, whatever its class; `size` is "
-            "its size. Default none: the StatefulSet creates data-NAME-0."
+            description="Existing PersistentVolumeClaim to use instead of a new one, of any class. "
+            "Default none: the StatefulSet creates data-NAME-0. Set `size` to the size of "
+            "the claim."
         ),
     ] = None
 
@@ -98,77 +100,42 @@ class Access(Section, frozen=True):
     password_secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of the Secret with the passwords, which are never in a spec. "
-            "Default: the one that a running deployment uses; `apply` creates one for a new one "
-            "(docs/decisions/clients.md)."
+            description="Name of the Secret that contains the passwords, which are never stored in "
+            "this file. Default: the Secret that the running deployment uses. For a new "
+            "deployment, `apply` creates one (docs/decisions/clients.md)."
         ),
     ] = None
     tls_secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of a Secret with tls.crt and tls.key, as cert-manager keeps it: "
-            "clients may then use TLS, on port 6380. Default none (docs/decisions/clients.md)."
+            description="Name of a Secret with tls.crt and tls.key, such as one from cert-manager. "
+            "Default none. If set, clients can use TLS on port 6380 "
+            "(docs/decisions/clients.md)."
         ),
     ] = None
     open: Annotated[
         bool,
         Meta(
-            description="Whether a new deployment has no password: whoever reaches the port may "
-            "read and delete every job. Default false."
+            description="Whether to create a new deployment without a password. Default false. If "
+            "true, anyone who can reach the port can read and delete every job."
         ),
     ] = False
     network_policy: Annotated[
         bool,
         Meta(
-            description="Whether only pods with the deployment's client label may connect, and "
-            "only Prometheus reads the metrics. Default false (docs/decisions/clients.md)."
+            description="Whether to allow connections only from pods with the deployment's client "
+            "label, and metrics requests only from Prometheus. Default false "
+            "(docs/decisions/clients.md)."
         ),
     ] = False
     client_namespaces: Annotated[
         tuple[Annotated[str, Meta(pattern=DNS_LABEL)], ...],
         Meta(
             max_length=1000,
-            description="Namespaces whose pods with that label `networkPolicy` lets in, beside the "
-            "deployment's own. Default none.",
+            description="Other namespaces from which `networkPolicy` allows pods with the client "
+            "label. Default none.",
         ),
     ] = ()
-
-
-class GitOps(Section, frozen=True):
-    """How Argo CD finds the deployment."""
-
-    application: Annotated[
-        bool,
-        Meta(
-            description="Whether `render` writes the Argo CD Application. Default true; false for "
-            "Flux, or kubectl, which need no repoURL."
-        ),
-    ] = True
-    repo_url: Annotated[
-        Annotated[str, Meta(pattern=ONE_WORD, max_length=2048)] | None,
-        Meta(
-            description="Git repository that Argo CD reads, without a password in it. "
-            "Default: the origin of the work tree."
-        ),
-    ] = msgspec.field(default=None, name="repoURL")
-    revision: Annotated[
-        str,
-        Meta(
-            pattern=ONE_WORD,
-            max_length=256,
-            description="Branch, tag or commit that Argo CD follows. Default main.",
-        ),
-    ] = "main"
-    project: Annotated[
-        Subdomain, Meta(description="Argo CD project. Default: `default`, which always exists.")
-    ] = "default"
-    environment: Annotated[
-        str,
-        Meta(
-            pattern=DNS_LABEL,
-            description="Environment that the Application deploys. Default prod.",
-        ),
-    ] = "prod"
 
 
 class Tools(Section, frozen=True):
@@ -177,9 +144,9 @@ class Tools(Section, frozen=True):
     image: Annotated[
         Image | None,
         Meta(
-            description="Container image of Sturdis, for what needs it in the cluster: the "
-            "archiver, `watch` and the load of drills; with a fixed tag or a digest "
-            "(docs/install.md). Default none."
+            description="Container image for Sturdis itself, with a fixed tag or a digest. Default "
+            "none. It runs the backup process, `watch` and the test load of drills in the cluster "
+            "(docs/install.md)."
         ),
     ] = None
 
@@ -187,21 +154,23 @@ class Tools(Section, frozen=True):
 class Toleration(Section, frozen=True, omit_defaults=True):
     """A taint that the pod tolerates, as in Kubernetes."""
 
-    key: Annotated[Key | None, Meta(description="The taint's key; without one: all taints.")] = None
+    key: Annotated[
+        Key | None, Meta(description="Taint key to match; omit it to match all taints.")
+    ] = None
     operator: Annotated[
         Literal["Equal", "Exists"] | None,
-        Meta(description="Equal, the default: the taint has `value`. Exists: it has any."),
+        Meta(description="Equal (the default) matches `value`. Exists matches any value."),
     ] = None
     value: Annotated[
-        Annotated[str, Meta(pattern=LABEL_VALUE)] | None, Meta(description="The taint's value.")
+        Annotated[str, Meta(pattern=LABEL_VALUE)] | None, Meta(description="Taint value to match.")
     ] = None
     effect: Annotated[
         Literal["NoSchedule", "PreferNoSchedule", "NoExecute"] | None,
-        Meta(description="The taint's effect; without one: all effects."),
+        Meta(description="Taint effect to match; omit it to match all effects."),
     ] = None
     toleration_seconds: Annotated[
         Annotated[int, Meta(ge=0, le=units.MAX)] | None,
-        Meta(description="Seconds until a NoExecute taint removes the pod; without: never."),
+        Meta(description="Seconds until a NoExecute taint evicts the pod; by default, never."),
     ] = None
 
 
@@ -211,20 +180,20 @@ class Pod(Section, frozen=True):
     cpu: Annotated[
         Cores,
         Meta(
-            description="Cores that the server is guaranteed: 250m, 0.5, 2. Default 100m: BullMQ "
-            "keeps a server busy only at thousands of jobs a second."
+            description="CPU request for the server, such as 250m, 0.5 or 2. Default 100m. BullMQ "
+            "only keeps a server busy at thousands of jobs per second."
         ),
     ] = "100m"
     cpu_limit: Annotated[
         Cores | None,
         Meta(
-            description="Most cores that the server may use, for a namespace whose quota demands "
-            "a limit. Default none: a throttled server answers nobody "
+            description="CPU limit for the server, for namespaces whose quota requires one. "
+            "Default none, because a throttled server stalls all clients "
             "(docs/decisions/kubernetes.md)."
         ),
     ] = None
     node_selector: Annotated[
-        Labels, Meta(description="Labels that the pod's node must have. Default none.")
+        Labels, Meta(description="Labels that a node must have to run the pod. Default none.")
     ] = msgspec.field(default_factory=dict)
     tolerations: Annotated[
         tuple[Toleration, ...],
@@ -237,29 +206,29 @@ class Pod(Section, frozen=True):
     affinity: Annotated[
         dict[str, Any],
         Meta(
-            description="Affinity of the pod, as in Kubernetes: nodeAffinity, podAffinity, "
+            description="Affinity rules for the pod, as in Kubernetes: nodeAffinity, podAffinity, "
             "podAntiAffinity. Default none."
         ),
     ] = msgspec.field(default_factory=dict)
     priority_class: Annotated[
         Subdomain | None,
-        Meta(description="PriorityClass of the pod. Default: the cluster's default."),
+        Meta(description="PriorityClass for the pod. Default: the cluster's default."),
     ] = None
     pull_secrets: Annotated[
         tuple[Subdomain, ...],
         Meta(
             max_length=100,
-            description="Secrets of the namespace with logins for the images' registries. "
-            "Default none.",
+            description="Image pull Secrets in the deployment's namespace, with credentials for "
+            "the registries. Default none.",
         ),
     ] = ()
     lost_node_seconds: Annotated[
         Annotated[int, Meta(ge=1, le=3600)] | None,
         Meta(
             description="Seconds until the pod is evicted from a node that is not ready, so that "
-            "Longhorn can move it. This is no fencing: on a node that is only cut off, the old "
-            "server acknowledges jobs that are then lost (docs/failures.md). Default none: "
-            "Kubernetes waits 300s."
+            "Longhorn can move it. Default none: Kubernetes waits 300s. This does not fence "
+            "the node. If the node is only disconnected, the old server keeps acknowledging "
+            "jobs that are then lost (docs/failures.md)."
         ),
     ] = None
 
@@ -287,23 +256,25 @@ class Memory(Section, frozen=True):
     limit: Annotated[
         Bytes,
         Meta(
-            description="Memory limit of the container, in bytes (1Gi, 512Mi, 1e9), at least "
-            "32Mi. Default 1Gi: room for about 600 MiB of jobs and cache."
+            description="Memory limit for the container, in bytes (1Gi, 512Mi, 1e9). Default 1Gi, "
+            "which holds about 600 MiB of jobs and cache. The minimum is 32Mi."
         ),
     ] = "1Gi"
     maxmemory: Annotated[
         Bytes | None,
         Meta(
-            description="Bytes of data at which writes are refused, at least 4Mi. Default: 60% of "
-            "the limit, since a rewrite needs the rest for copy-on-write "
-            "(docs/decisions/persistence.md); more than 90% is rejected."
+            description="Memory usage at which Redis rejects writes, in bytes. Default: 60% of the "
+            "limit, because an AOF rewrite needs the rest for copy-on-write "
+            "(docs/decisions/persistence.md). It must be at least 4Mi, and at most 90% of "
+            "the limit."
         ),
     ] = None
     maxmemory_policy: Annotated[
         Literal["noeviction"],
         Meta(
-            description="What happens at maxmemory. Only noeviction, the default, is accepted: "
-            "BullMQ loses jobs if keys are evicted (BullMQ, Going to production)."
+            description="What Redis does when it reaches maxmemory. Default noeviction. No other "
+            "policy is accepted, because BullMQ loses jobs if keys are evicted (see Going to "
+            "production in the BullMQ guide)."
         ),
     ] = "noeviction"
 
@@ -314,10 +285,10 @@ class Persistence(Section, frozen=True):
     fsync: Annotated[
         Literal["everysec", "always"],
         Meta(
-            description="When the append-only file is forced to disk. Default everysec: a kill "
-            "loses nothing unless an fsync is running; then, and at a power cut, it loses at most "
-            "2s of writes, or the longest fsync plus 1s. `always`: every write waits for the "
-            "disk (docs/decisions/persistence.md)."
+            description="How often the append-only file is synced to disk. Default everysec. "
+            "Killing the server then loses nothing, unless an fsync is in progress. In that case, "
+            "or after a power failure, up to 2s of writes are lost, or the longest fsync plus 1s. "
+            "With `always`, every write waits for the disk (docs/decisions/persistence.md)."
         ),
     ] = "everysec"
 
@@ -328,9 +299,9 @@ class Exporter(Section, frozen=True):
     image: Annotated[
         Image,
         Meta(
-            description="Container image of the exporter in the server's pod, with a fixed tag or "
-            "a digest. Default: a release that sends its password to nobody (docs/security.md), on "
-            "Alpine, for wget."
+            description="Container image for the metrics exporter in the server's pod, with a "
+            "fixed tag or a digest. Default: a version that does not leak its password "
+            "(docs/security.md). It is the Alpine variant, which includes wget."
         ),
     ] = "oliver006/redis_exporter:v1.92.1-alpine"
     port: Annotated[
@@ -338,8 +309,8 @@ class Exporter(Section, frozen=True):
         Meta(
             ge=0,
             le=65535,
-            description="TCP port of /metrics; 0 chooses a free one, only on this machine. "
-            "Default 9121, redis_exporter's own.",
+            description="TCP port for /metrics. Default 9121, as in redis_exporter. On a local "
+            "server, 0 picks a free port.",
         ),
     ] = 9121
 
@@ -352,8 +323,8 @@ class Thresholds(Section, frozen=True):
         Meta(
             ge=1,
             le=1_000_000,
-            description="RedisConnectionsHigh: above this many connections for 5 minutes. "
-            "Default 100: BullMQ opens one or two per queue and worker; more is a leak.",
+            description="RedisConnectionsHigh fires after 5 minutes above this many connections. "
+            "Default 100. BullMQ opens one or two per queue and worker, so more suggests a leak.",
         ),
     ] = 100
     memory_percent: Annotated[
@@ -361,8 +332,8 @@ class Thresholds(Section, frozen=True):
         Meta(
             ge=1,
             le=99,
-            description="RedisMemoryHigh: above this share of maxmemory, in per cent, for "
-            "5 minutes. Default 80: time to act before writes are refused.",
+            description="RedisMemoryHigh fires after 5 minutes above this percentage of maxmemory. "
+            "Default 80, which leaves time to act before writes are rejected.",
         ),
     ] = 80
     waiting_jobs: Annotated[
@@ -370,8 +341,9 @@ class Thresholds(Section, frozen=True):
         Meta(
             ge=1,
             le=units.MAX,
-            description="RedisQueueDepthHigh: above this many waiting jobs in one of `queues` for "
-            "5 minutes. Default 1000; set it to what your workers can clear in time.",
+            description="RedisQueueDepthHigh fires after 5 minutes above this many waiting jobs in "
+            "any queue listed in `queues`. Default 1000. Set it to a backlog that your workers can "
+            "clear in time.",
         ),
     ] = 1000
 
@@ -383,24 +355,24 @@ class Board(Section, frozen=True):
         Image | None,
         Meta(
             description="Container image with Node, bull-board and BullMQ, which you build "
-            "(docs/board.md). Default none: there is no page."
+            "yourself (docs/board.md). Default none: bull-board is not deployed."
         ),
     ] = None
     password_secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of the Secret whose key `password` opens the page, with any user "
-            "name. The page needs one. Default none."
+            description="Name of the Secret whose `password` key is the login for bull-board, with "
+            "any user name. Default none. Required if `image` is set."
         ),
     ] = None
     write: Annotated[
-        bool, Meta(description="Whether the page may change jobs and queues. Default false.")
+        bool, Meta(description="Whether bull-board can modify jobs and queues. Default false.")
     ] = False
     url: Annotated[
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
-            description="Address at which your team opens the page, through an Ingress of yours; "
-            "the Grafana dashboard then links to its queues. Default none."
+            description="URL at which your team opens bull-board, through your own Ingress. "
+            "Default none. If set, the Grafana dashboard links to each queue."
         ),
     ] = None
 
@@ -412,35 +384,35 @@ class Monitoring(Section, frozen=True):
     service_monitor: Annotated[
         bool,
         Meta(
-            description="Whether Prometheus' operator scrapes the exporter, every 30 seconds. "
-            "Default true."
+            description="Whether to install a ServiceMonitor, so that the Prometheus Operator "
+            "scrapes the exporter every 30 seconds. Default true."
         ),
     ] = True
     rules: Annotated[
         bool,
-        Meta(description="Whether the alerts are installed, as a PrometheusRule. Default true."),
+        Meta(description="Whether to install the alerts as a PrometheusRule. Default true."),
     ] = True
     runbook_url: Annotated[
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
-            description="Address of docs/operations.md where your team reads it; each alert then "
-            "has a runbook_url that can be clicked. Default none: alerts give the file's path."
+            description="URL of your team's copy of docs/operations.md, used for each alert's "
+            "runbook_url link. Default none: alerts show the file's path."
         ),
     ] = msgspec.field(default=None, name="runbookURL")
     dashboard: Annotated[
-        bool, Meta(description="Whether the Grafana dashboard is installed. Default true.")
+        bool, Meta(description="Whether to install the Grafana dashboard. Default true.")
     ] = True
-    board: Annotated[Board, Meta(description="A page that shows the queues: bull-board.")] = Board()
+    board: Annotated[Board, Meta(description="The bull-board web UI for the queues.")] = Board()
     queues: Annotated[
         tuple[Annotated[str, Meta(pattern=QUEUE_NAME, max_length=256)], ...],
         Meta(
             max_length=1000,
-            description="Names of the BullMQ queues whose depth is monitored. Default none: an "
-            "alert on a queue that does not exist never fires.",
+            description="Names of the BullMQ queues whose depth is monitored. Default none, "
+            "because an alert on a queue that does not exist never fires.",
         ),
     ] = ()
-    thresholds: Annotated[Thresholds, Meta(description="When an alert fires.")] = Thresholds()
-    watch: Annotated[Watch, Meta(description="Messages when something breaks.")] = Watch()
+    thresholds: Annotated[Thresholds, Meta(description="When the alerts fire.")] = Thresholds()
+    watch: Annotated[Watch, Meta(description="Notifications about incidents.")] = Watch()
 
 
 class Spec(Section, frozen=True):
@@ -451,8 +423,9 @@ class Spec(Section, frozen=True):
         Meta(
             pattern=SHORT_NAME,
             description="Name of the deployment: a DNS label of at most 52 characters, which "
-            "leaves room for Kubernetes' suffixes. Default redis: clients find it at "
-            "redis.redis.svc.cluster.local; on this machine it names the data folder.",
+            "leaves room for Kubernetes' suffixes. Default redis. Clients then connect to "
+            "redis.redis.svc.cluster.local. For a local server, it is the name of the data "
+            "directory.",
         ),
     ] = "redis"
     namespace: Annotated[
@@ -460,75 +433,75 @@ class Spec(Section, frozen=True):
         Meta(
             pattern=DNS_LABEL,
             description="Namespace of the deployment: a DNS label. Default redis. It is part of "
-            "the address for clients.",
+            "the address that clients connect to.",
         ),
     ] = "redis"
     topology: Annotated[
         Literal["single", "sentinel"],
         Meta(
-            description="single, the default: one server. sentinel: three, of which one is the "
-            "master, and three sentinels that promote another when it fails "
+            description="Either single (one server) or sentinel (a master, two replicas and three "
+            "sentinels). Default single. The sentinels promote a replica if the master fails "
             "(docs/decisions/sentinel.md)."
         ),
     ] = "single"
     engine: Annotated[Engine, Meta(description="Which server runs in the cluster.")] = Engine()
-    memory: Annotated[Memory, Meta(description="How much memory the server may use.")] = Memory()
-    persistence: Annotated[Persistence, Meta(description="What reaches the disk, and when.")] = (
+    memory: Annotated[Memory, Meta(description="How much memory the server can use.")] = Memory()
+    persistence: Annotated[Persistence, Meta(description="When data is written to disk.")] = (
         Persistence()
     )
     storage: Annotated[
-        Storage, Meta(description="The volume of the append-only file, in a cluster.")
+        Storage, Meta(description="The volume for the append-only file in Kubernetes.")
     ] = Storage()
     monitoring: Annotated[Monitoring, Meta(description="How the deployment is monitored.")] = (
         Monitoring()
     )
-    access: Annotated[Access, Meta(description="Who may connect.")] = Access()
+    access: Annotated[Access, Meta(description="Who can connect.")] = Access()
     archive: Annotated[Archive, Meta(description="Continuous backup to a bucket.")] = Archive()
-    pod: Annotated[Pod, Meta(description="Where the pod runs in a cluster, and its processor.")] = (
-        Pod()
-    )
+    pod: Annotated[Pod, Meta(description="Scheduling and CPU settings for the pod.")] = Pod()
     labels: Annotated[
         Labels,
         Meta(
-            description="More labels of every object and of the pod. Default none; "
-            "kube-prometheus-stack finds alerts and monitors only with release: ITS-NAME."
+            description="Extra labels for every object and for the pod. Default none. "
+            "kube-prometheus-stack only finds alerts and monitors that are labeled release: "
+            "ITS-RELEASE-NAME."
         ),
     ] = msgspec.field(default_factory=dict)
     annotations: Annotated[
         dict[Key, str],
-        Meta(description="More annotations of every object and of the pod. Default none."),
+        Meta(description="Extra annotations for every object and for the pod. Default none."),
     ] = msgspec.field(default_factory=dict)
     gitops: Annotated[GitOps, Meta(description="How Argo CD finds the deployment.")] = GitOps()
-    tools: Annotated[Tools, Meta(description="Sturdis itself, in a cluster.")] = Tools()
+    tools: Annotated[Tools, Meta(description="How Sturdis itself runs in the cluster.")] = Tools()
     proxy: Annotated[
-        Proxy, Meta(description="With topology: sentinel, what leads port 6379 to the master.")
+        Proxy,
+        Meta(description="The proxy that routes port 6379 to the master, with topology: sentinel."),
     ] = Proxy()
     failover: Annotated[
-        Failover, Meta(description="With topology: sentinel, when a master is replaced.")
+        Failover, Meta(description="When the master is replaced, with topology: sentinel.")
     ] = Failover()
     ignore: Annotated[
         tuple[Annotated[str, Meta(max_length=512)], ...],
         Meta(
             max_length=1000,
-            description="Findings that verify, doctor and `queues check` accept, each as ID or "
-            "ID:QUEUE: they are counted, and do not set the exit status (docs/stuck-jobs.md). "
-            "Default none.",
+            description="Findings that verify, doctor and `queues check` ignore, each as ID or "
+            "ID:QUEUE. Default none. They are still counted, but do not affect the exit code "
+            "(docs/stuck-jobs.md).",
         ),
     ] = ()
     expect: Annotated[
         tuple[Annotated[str, Meta(max_length=512)], ...],
         Meta(
             max_length=1000,
-            description="What doctor and `watch` expect of queues, each as QUEUE:KEY=VALUE, such "
-            "as mails:maxWait=10m (docs/watch.md). Default none.",
+            description="Per-queue rules for doctor and `watch`, each as QUEUE:KEY=VALUE, such as "
+            "mails:maxWait=10m. Default none (docs/watch.md).",
         ),
     ] = ()
     profile: Annotated[
         Literal["full", "plain"],
         Meta(
-            description="How much is rendered. plain: one server with its exporter and three "
-            "alerts. full: also a start script that checks the data, all alerts and a dashboard. "
-            "Default full (docs/kubernetes.md)."
+            description="Which features are rendered. Default full. The plain profile has one "
+            "server, its exporter and three alerts. The full profile adds a startup check of the "
+            "data, all alerts and a dashboard (docs/kubernetes.md)."
         ),
     ] = "full"
 

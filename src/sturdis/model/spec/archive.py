@@ -21,80 +21,83 @@ class Archive(Section, frozen=True):
     store: Annotated[
         Annotated[str, Meta(pattern=BUCKET_ADDRESS, max_length=1024)] | None,
         Meta(
-            description="Where a pod of its own archives all that the server writes: "
-            "s3://BUCKET/PREFIX, or the same with az or gs, which no other deployment uses. It "
-            "needs `tools.image`. Default none (docs/decisions/archive.md)."
+            description="Backup location: s3://BUCKET/PREFIX, or the same with az or gs. Default "
+            "none. A separate pod continuously backs up every write there. Do not share the "
+            "location with another deployment. Requires `tools.image` (docs/decisions/archive.md)."
         ),
     ] = None
     secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of a Secret whose keys are AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, "
-            "AWS_REGION, and AWS_ENDPOINT_URL for servers other than Amazon's; or "
-            "AZURE_STORAGE_CONNECTION_STRING; or GOOGLE_SERVICE_ACCOUNT_KEY. Default none."
+            description="Name of a Secret with the bucket's credentials. Default none. For S3, its "
+            "keys are AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, and AWS_ENDPOINT_URL "
+            "for providers other than Amazon. For Azure, use AZURE_STORAGE_CONNECTION_STRING. For "
+            "Google Cloud, use GOOGLE_SERVICE_ACCOUNT_KEY."
         ),
     ] = None
     prove: Annotated[
         bool,
         Meta(
-            description="Whether a server without a volume restores the archive every night and is "
-            "compared with the live one, which takes as much memory. Its snapshot is stored, for "
-            "faster restores. Default true."
+            description="Whether to run a restore test every night. Default true. The backup is "
+            "restored into a temporary server, which needs as much memory as the live one, and the "
+            "two are compared. Its snapshot is saved to speed up restores."
         ),
     ] = True
     keep: Annotated[
         Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
-            description="How far back a restore can go, a day or more. Default 30d. Older objects "
-            "are removed after each successful proof, so never with `prove: false`. null: nothing "
-            "is removed."
+            description="How long to keep backups, at least one day. Default 30d. Older data is "
+            "deleted after each successful restore test, so never with `prove: false`. With null, "
+            "nothing is deleted."
         ),
     ] = "30d"
     max_loss: Annotated[
         Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
-            description="How far the archive may be behind, 5s or more, before the server refuses "
-            "writes; also for `up --archive`. It also refuses them while no archiver runs, and "
-            "until the archiver has stored a snapshot. It does not work with Sentinel. "
-            "Default none (docs/decisions/archive.md)."
+            description="How far the backup can fall behind before the server rejects writes, at "
+            "least 5s. Default none. The server also rejects writes while the backup process is "
+            "not running, and until the first snapshot is stored. Also applies to `up --archive`. "
+            "Not supported with Sentinel (docs/decisions/archive.md)."
         ),
     ] = None
     service_account: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of an existing ServiceAccount whose role may use the bucket (IRSA, "
-            "EKS Pod Identity, or other web identity), instead of keys in `secret`. Default none."
+            description="Name of an existing ServiceAccount whose role can access the bucket "
+            "(IRSA, EKS Pod Identity or another web identity), instead of keys in `secret`. "
+            "Default none."
         ),
     ] = None
     region: Annotated[
         Annotated[str, Meta(pattern=DNS_LABEL, max_length=63)] | None,
-        Meta(description="Region of the bucket; it overrides AWS_REGION. Default none."),
+        Meta(description="Region of the bucket, which overrides AWS_REGION. Default none."),
     ] = None
     endpoint: Annotated[
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=1024)] | None,
         Meta(
-            description="URL of a server other than Amazon's; it overrides AWS_ENDPOINT_URL. "
-            "Default none."
+            description="URL of an S3-compatible server, which overrides AWS_ENDPOINT_URL. Default "
+            "none."
         ),
     ] = None
     ca_secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of a Secret whose key ca.crt is the private certificate authority of "
-            "that server, in PEM. Default none."
+            description="Name of a Secret whose key ca.crt contains the private CA certificate for "
+            "that server, in PEM format. Default none."
         ),
     ] = None
     key_secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of a Secret whose key `key` is a file of age-keygen. The archive is "
-            "encrypted with it, and is lost if the key is lost. Default none (docs/encryption.md)."
+            description="Name of a Secret whose key `key` contains a key file from age-keygen, to "
+            "encrypt the backup. Default none. If you lose the key, you lose the backup "
+            "(docs/encryption.md)."
         ),
     ] = None
     recipients: Annotated[
         tuple[Annotated[str, Meta(pattern=AGE_RECIPIENT)], ...],
         Meta(
-            description="More public keys that the archive is encrypted for, such as that of a key "
-            "in a safe. It needs `keySecret`. Default none."
+            description="Additional public keys to encrypt the backup for, such as an offline "
+            "recovery key. Default none. Requires `keySecret`."
         ),
     ] = ()

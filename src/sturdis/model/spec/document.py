@@ -29,7 +29,7 @@ def decode(content: bytes) -> str:
         return content.decode(encoding)
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        why = f"line {line}: not {encoding}: {error.reason} at byte {error.start}"
+        why = f"line {line}: invalid {encoding}: {error.reason} at byte {error.start}"
         raise ValueError(why) from error
 
 
@@ -50,7 +50,10 @@ def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
     if problems or not isinstance(parsed.plain, dict) or KEY not in parsed.plain:
         return parsed, problems
     if version is None:
-        what = f"{KEY}: it is the version of the file's format; write {formats.FIRST}, or remove it"
+        what = (
+            f"{KEY}: must be the version of the file format; set it to {formats.FIRST}, or remove "
+            "it"
+        )
         return parsed, [Problem(parsed.line((KEY,)), what)]
     return Text({key: value for key, value in parsed.plain.items() if key != KEY}, parsed.node), []
 

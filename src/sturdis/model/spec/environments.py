@@ -31,10 +31,10 @@ DEFAULTS: Mapping[str, Tree] = {
 """The environments of a file that defines none."""
 
 SAME_EVERYWHERE: Mapping[Path, str] = {
-    ("name",): "clients find the deployment by it",
-    ("namespace",): "clients find the deployment by it",
+    ("name",): "it is part of the address that clients connect to",
+    ("namespace",): "it is part of the address that clients connect to",
     ("gitops", "environment"): "it selects the environment to deploy",
-    (KEY,): "an environment has no environments of its own",
+    (KEY,): "environments cannot be nested",
 }
 """The keys that an environment cannot override, each with the reason."""
 
@@ -42,12 +42,12 @@ NULL_IS_A_VALUE: frozenset[Path] = frozenset({("storage", "class"), ("archive", 
 """Keys for which null in an environment is a value, instead of removing the base's value."""
 
 DESCRIPTION = (
-    "Differences from the above, by environment; `--env` selects one. Mappings are merged, values "
-    "and lists are replaced, and null removes a value of the base. Default: stage and prod, with "
-    "5Gi and 20Gi of storage, unless storage.size is set (docs/decisions/spec.md)."
+    "Overrides for each environment, selected with `--env`. Default: stage and prod, with 5Gi "
+    "and 20Gi of storage unless storage.size is set. Mappings are merged, values and lists are "
+    "replaced, and null removes a base value (docs/decisions/spec.md)."
 )
 
-_FORMAT_DESCRIPTION = "Version of the format of this file. Without it, the version is 1."
+_FORMAT_DESCRIPTION = "Version of this file's format. If omitted, it is 1."
 
 
 class ValueOrigin(Struct, frozen=True):
@@ -64,7 +64,7 @@ class ValueOrigin(Struct, frozen=True):
         if not self.environment:
             return f"from the base, line {self.line}"
         if not self.line:
-            return f"the default of {self.environment}"
+            return f"default for {self.environment}"
         return f"from {KEY}.{self.environment}, line {self.line}"
 
 

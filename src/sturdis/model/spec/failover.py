@@ -15,8 +15,9 @@ class Failover(Section, frozen=True):
         Meta(
             ge=0,
             le=600,
-            description="Seconds for which one script or command may block the master without a "
-            "failover, with topology: sentinel. Default 10. A longer one may never take effect; a "
-            "frozen pod or a lost node is replaced this much later (docs/decisions/sentinel.md).",
+            description="How many seconds one script or command can block the master without "
+            "triggering a failover, with topology: sentinel. Default 10. A script that runs longer "
+            "may never take effect. Replacing a frozen pod or a lost node is delayed by the same "
+            "time (docs/decisions/sentinel.md).",
         ),
     ] = 10

@@ -16,6 +16,7 @@ from sturdis.model.spec.environments import Deployment, Tree
 from sturdis.model.spec.rules import Broken
 from sturdis.model.spec.yaml_lines import Problem, Text
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 MAX_BYTES = yaml_lines.MAX_BYTES
 """Longest spec that is accepted, in bytes."""
@@ -44,9 +45,11 @@ class SpecFile(Struct, frozen=True):
         close = errors.closest(environment, self.environments)
         raise UsageError(
             "usage",
-            f"{self.source} has no environment {environment!r}",
-            why=f"it has {', '.join(self.environments) or 'none at all'}",
-            do=f"did you mean --env {close}?" if close else "use one of them, or omit --env",
+            f"{self.source} does not define the environment {environment!r}",
+            why=f"it defines {', '.join(self.environments) or 'no environments'}",
+            do=f"if you meant {close}, pass --env {close}"
+            if close
+            else "pass one of the defined environments to --env, or remove the option",
         )
 
 
@@ -67,7 +70,7 @@ def read(text: str, *, source: str) -> SpecFile:
         SpecError: `spec.invalid`, with all problems and their lines.
         FormatError: `format.newer`.
     """
-    parsed, problems = document.read(text, "spec", source=source)
+    parsed, problems = document.read(text, "config file", source=source)
     problems = problems or schema.problems(parsed)
     if not problems:
         file = SpecFile(
@@ -82,13 +85,13 @@ def read(text: str, *, source: str) -> SpecFile:
         problems = list(_broken_rules(file, parsed))
         if not problems:
             return file
-    count = "1 problem" if len(problems) == 1 else f"{len(problems)} problems"
+    count = counted(len(problems), "problem")
     raise SpecError(
         "spec.invalid",
         f"{count} in {source}",
         why="\n".join(map(str, sorted(problems)[: schema.MOST_PROBLEMS])),
-        do=f"correct {source}; "
-        f"`{sturdis()} spec show --spec /dev/null` prints every key with its meaning",
+        do=f"edit {source}. To list every setting with its description, run:\n"
+        f"  {sturdis()} spec show --spec /dev/null",
     )
 
 

@@ -75,7 +75,7 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
     path = path or _from_environment() or _in_this_folder()
     if path is None:
         logger.debug("config: no file found, using the defaults")
-        return specfile.read("", source="the default spec")
+        return specfile.read("", source="the default config")
     logger.debug("config: %s, from %s", path, _origin(path))
     return specfile.read(_read_text(path), source=str(path))
 
@@ -117,7 +117,10 @@ def duplicate_warning() -> str:
             return ""
     except SpecError:
         return ""
-    return f"{SPEC_FILE} and {SHORT_SPEC_FILE} are both here, with the same text; remove one"
+    return (
+        f"this directory contains both {SPEC_FILE} and an identical {SHORT_SPEC_FILE}. Remove one "
+        "of them"
+    )
 
 
 def _in_this_folder() -> Path | None:
@@ -126,9 +129,10 @@ def _in_this_folder() -> Path | None:
     if len(paths) > 1 and _read_text(paths[0]) != _read_text(paths[1]):
         raise SpecError(
             "spec.invalid",
-            f"both {SPEC_FILE} and {SHORT_SPEC_FILE} are in this folder",
-            why="they differ, and either may be the spec that you mean",
-            do=f"remove one of them, or choose: --spec {SPEC_FILE}, or {SPEC_VARIABLE}={SPEC_FILE}",
+            f"this directory contains both {SPEC_FILE} and {SHORT_SPEC_FILE}",
+            why="their contents differ, so it is not clear which one to use",
+            do=f"remove one of them, or select one with --spec {SPEC_FILE} or "
+            f"{SPEC_VARIABLE}={SPEC_FILE}",
         )
     return paths[0] if paths else None
 
@@ -143,7 +147,7 @@ def _read_text(path: Path) -> str:
     except OSError as error:
         raise _unreadable(path, error.strerror or str(error)) from error
     if len(content) > specfile.MAX_BYTES:
-        raise _unreadable(path, f"it is longer than {specfile.MAX_BYTES >> 10} KiB")
+        raise _unreadable(path, f"it is larger than {specfile.MAX_BYTES >> 10} KiB")
     try:
         return document.decode(content)
     except ValueError as error:
@@ -166,7 +170,7 @@ def _from_environment() -> Path | None:
 def _unreadable(path: Path, why: str) -> SpecError:
     return SpecError(
         "spec.unreadable",
-        f"the spec {path} cannot be read",
+        f"cannot read the config file {path}",
         why=why,
-        do="choose another with --spec FILE; --spec /dev/null uses the defaults",
+        do="pass another file with --spec FILE, or use the defaults with --spec /dev/null",
     )

@@ -13,9 +13,9 @@ class Proxy(Section, frozen=True):
     image: Annotated[
         Image | None,
         Meta(
-            description="Container image of HAProxy 2.6 or newer, with a fixed tag or a digest. "
-            "Default: a long-term release. null: no proxy, and clients must speak Sentinel "
-            "(docs/decisions/proxy.md)."
+            description="Container image for HAProxy 2.6 or newer, with a fixed tag or a digest. "
+            "Default: a long-term support version. With null there is no proxy, and clients "
+            "must use Sentinel (docs/decisions/proxy.md)."
         ),
     ] = "haproxy:3.2.19-alpine"
     replicas: Annotated[
@@ -23,22 +23,23 @@ class Proxy(Section, frozen=True):
         Meta(
             ge=1,
             le=20,
-            description="Pods of the proxy. Default 2, so that one is left when a node fails.",
+            description="Number of proxy pods. Default 2, so that one remains if a node fails.",
         ),
     ] = 2
     same_node: Annotated[
         bool,
         Meta(
-            description="Whether clients prefer the proxy on their own node, so that another "
-            "node's crash does not leave their connections hanging. Default false: it needs "
-            "Kubernetes 1.34 (docs/decisions/proxy.md)."
+            description="Whether clients prefer the proxy on their own node, so that their "
+            "connections do not hang when another node crashes. Default false. Requires Kubernetes "
+            "1.34 (docs/decisions/proxy.md)."
         ),
     ] = False
     every_node: Annotated[
         bool,
         Meta(
-            description="Whether every node runs a proxy for its own clients, so that they need no "
-            "socketTimeout to survive the loss of another node; also with one server. Default "
-            "false. With true, replicas and sameNode have no effect (docs/decisions/proxy.md)."
+            description="Whether every node runs a proxy for its own clients, so that they survive "
+            "the loss of another node without socketTimeout. Default false. Also works with a "
+            "single server. If true, replicas and sameNode have no effect "
+            "(docs/decisions/proxy.md)."
         ),
     ] = False

@@ -70,8 +70,12 @@ class Broken(Struct, frozen=True):
 def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
     """Yield the rules that `spec` breaks, in a file with these environments."""
     if spec.namespace in KUBERNETES_OWN:
-        what = f"{spec.namespace} belongs to Kubernetes, whose pods would break the security rules"
-        yield Broken(("namespace",), f"{what} of this deployment and be rejected when they restart")
+        what = (
+            f"{spec.namespace} is a system namespace. Its pods would violate the Pod Security rules"
+        )
+        yield Broken(
+            ("namespace",), f"{what} of this deployment, and be rejected when they restart"
+        )
     unreadable = list(_quantities(spec))
     yield from unreadable
     yield from _profile(spec)
@@ -113,24 +117,30 @@ def _memory(spec: Spec) -> Iterator[Broken]:
     elif limit < SMALLEST_LIMIT:
         yield Broken(
             LIMIT,
-            f"{rounded_quantity(limit)} is too little: an empty server needs up to 15Mi for a "
-            "rewrite, without any data; use at least 32Mi",
+            (
+                f"{rounded_quantity(limit)} is too low: even an empty server needs up to 15Mi for "
+                "an AOF rewrite; use at least 32Mi"
+            ),
         )
     elif data > limit:
-        yield Broken(at_fault, f"{data} bytes are above the limit of {limit}", (LIMIT,))
+        yield Broken(at_fault, f"{data} bytes exceeds the memory limit of {limit} bytes", (LIMIT,))
     elif data * 100 > limit * MOST_PERCENT:
         yield Broken(
             at_fault,
-            f"{rounded_quantity(data)} is {data * 100 / limit:.1f}% of the limit: a rewrite "
-            "would run out of memory, and the kernel would kill the server; use 60%, and at most "
-            "90%",
+            (
+                f"{rounded_quantity(data)} is {data * 100 / limit:.1f}% of the limit, so an AOF "
+                "rewrite would run out of memory and the kernel would kill the server; 60% is "
+                "recommended, and 90% is the maximum"
+            ),
             (LIMIT,),
         )
     elif data < SMALLEST_MAXMEMORY:
         yield Broken(
             at_fault,
-            f"{rounded_quantity(data)} is too little: an empty server uses up to 2.2Mi; use at "
-            "least 4Mi",
+            (
+                f"{rounded_quantity(data)} is too low: an empty server uses up to 2.2Mi; use at "
+                "least 4Mi"
+            ),
             (LIMIT,),
         )
 
@@ -139,13 +149,15 @@ def _storage(spec: Spec) -> Iterator[Broken]:
     size, data = storage_size(spec), maxmemory(spec)
     minimum, extra_need = data * STORAGE_FACTOR, ""
     if spec.topology == "sentinel":
-        minimum, extra_need = 2 * minimum, ", beside the data of a former master"
+        minimum, extra_need = 2 * minimum, ", in addition to the data of a former master"
     if size < minimum:
         yield Broken(
             SIZE,
-            f"{rounded_quantity(size)} is too small for a maxmemory of {rounded_quantity(data)}: "
-            f"the base, an increment and the next base must fit on it together{extra_need}; "
-            f"use at least {_rounded_up(minimum)}",
+            (
+                f"{rounded_quantity(size)} is too small for a maxmemory of "
+                f"{rounded_quantity(data)}: the volume must hold the old and new files during an "
+                f"AOF rewrite{extra_need}; use at least {_rounded_up(minimum)}"
+            ),
             (MAXMEMORY, LIMIT),
         )
 
@@ -163,11 +175,11 @@ def _profile(spec: Spec) -> Iterator[Broken]:
         return
     monitoring = spec.monitoring
     counting = "the script that counts jobs"
-    sentinel_proxy = "the proxy of topology: sentinel"
+    sentinel_proxy = "the proxy for topology: sentinel"
     for path, is_set, needed in (
         (("topology",), spec.topology != "single", "the scripts that find the master"),
         (("archive", "store"), spec.archive.store, "the script that restores an empty volume"),
-        (("archive", "maxLoss"), spec.archive.max_loss, "the archiver"),
+        (("archive", "maxLoss"), spec.archive.max_loss, "the backup process"),
         (("proxy", "replicas"), spec.proxy.replicas != Proxy().replicas, sentinel_proxy),
         (("proxy", "sameNode"), spec.proxy.same_node, sentinel_proxy),
         (("monitoring", "queues"), monitoring.queues, counting),
@@ -176,25 +188,29 @@ def _profile(spec: Spec) -> Iterator[Broken]:
             monitoring.thresholds.waiting_jobs != Thresholds().waiting_jobs,
             counting,
         ),
-        (("monitoring", "board", "image"), monitoring.board.image, "the script of the page"),
+        (
+            ("monitoring", "board", "image"),
+            monitoring.board.image,
+            "the script that runs bull-board",
+        ),
     ):
         if is_set:
             yield beyond_plain(path, needed)
     if spec.proxy.every_node and spec.proxy.image is None:
-        what = "with proxy.image: null there is no proxy; remove one of the two keys"
+        what = "there is no proxy with proxy.image: null; remove one of the two keys"
         yield Broken(("proxy", "everyNode"), what, (("proxy", "image"), ("profile",)))
 
 
 def beyond_plain(path: Path, needed: str) -> Broken:
     """Return the problem of a key that needs something which the plain profile does not render."""
-    what = f"profile: plain lacks {needed}; remove this key, or use profile: full"
+    what = f"profile: plain does not include {needed}; remove this key, or use profile: full"
     return Broken(path, what, (("profile",),))
 
 
 def archive_advice(spec: Spec) -> str:
     """Return the change to the spec that gives a deployment an archive."""
     keys = "profile: full and archive.store" if spec.profile == "plain" else "archive.store"
-    return f"set {keys} in the spec"
+    return f"set {keys} in sturdis.yaml"
 
 
 def _images(spec: Spec) -> Iterator[Broken]:
@@ -210,28 +226,34 @@ def _images(spec: Spec) -> Iterator[Broken]:
             continue
         _name, colon, tag = image.rpartition("/")[2].partition(":")
         if not colon:
-            what = f"{image} has no tag, which means latest: any start may bring another release"
+            what = (
+                f"{image} has no tag, so it means latest, and any restart could pull a different "
+                "version"
+            )
             yield Broken(path, f"{what}; add a tag or a digest")
         elif tag == "latest":
-            what = f"{image} changes with every new release"
-            yield Broken(path, f"{what}; use the tag of a release, or a digest")
+            what = f"{image} changes with every new version"
+            yield Broken(path, f"{what}; use a version tag or a digest")
 
 
 def _access(spec: Spec) -> Iterator[Broken]:
     if spec.access.open and spec.access.password_secret:
-        what = "a deployment with a password is not open"
+        what = "cannot be true if access.passwordSecret is set"
         yield Broken(("access", "open"), what, (("access", "passwordSecret"),))
     if spec.access.client_namespaces and not spec.access.network_policy:
-        what = "it means nothing without networkPolicy: true"
+        what = "has no effect without networkPolicy: true"
         yield Broken(("access", "clientNamespaces"), what)
 
 
 def _archive(spec: Spec) -> Iterator[Broken]:
     if spec.archive.store and spec.tools.image is None:
-        what = "it needs tools.image: the image of Sturdis that archives (docs/install.md)"
+        what = "requires tools.image, the Sturdis image that runs the backup (docs/install.md)"
         yield Broken(("archive", "store"), what, (("tools", "image"),))
     if spec.archive.store and len(spec.name) > LONGEST_ARCHIVED:
-        what = f"with archive.store it may have {LONGEST_ARCHIVED} letters: a job is named after it"
+        what = (
+            f"must be at most {LONGEST_ARCHIVED} characters with archive.store, because a "
+            "Kubernetes Job is named after it"
+        )
         yield Broken(("name",), what, (("archive", "store"),))
     store_keys = {
         "secret": spec.archive.secret,
@@ -244,13 +266,21 @@ def _archive(spec: Spec) -> Iterator[Broken]:
     is_s3 = (spec.archive.store or "").startswith("s3:")
     for key, value in store_keys.items():
         if value and not spec.archive.store:
-            yield Broken(("archive", key), "it means nothing without store: s3://BUCKET/PREFIX")
+            yield Broken(("archive", key), "has no effect without store: s3://BUCKET/PREFIX")
         elif value and key in ("region", "endpoint", "caSecret") and not is_s3:
-            yield Broken(("archive", key), "it is for s3:// only; use the Secret of archive.secret")
+            yield Broken(
+                ("archive", key),
+                "only applies to s3://; set it in the Secret in archive.secret instead",
+            )
     if spec.archive.recipients and not spec.archive.key_secret:
-        yield Broken(("archive", "recipients"), "it needs keySecret, a key for the archiver")
+        yield Broken(
+            ("archive", "recipients"), "requires keySecret, the key for the backup process"
+        )
     if "@" in (spec.archive.endpoint or ""):
-        yield Broken(("archive", "endpoint"), "credentials belong in the Secret of archive.secret")
+        yield Broken(
+            ("archive", "endpoint"),
+            "must not contain credentials; put them in the Secret in archive.secret",
+        )
 
 
 def _durations(spec: Spec) -> Iterator[Broken]:
@@ -267,21 +297,23 @@ def _durations(spec: Spec) -> Iterator[Broken]:
             yield Broken(path, str(error))
             continue
         if not units.parse_duration(minimum) <= seconds <= units.parse_duration(maximum):
-            yield Broken(path, f"{duration} is out of range: use {minimum} to {maximum}")
+            yield Broken(
+                path, f"{duration} is out of range; use a value from {minimum} to {maximum}"
+            )
 
 
 def _monitoring(spec: Spec) -> Iterator[Broken]:
     if spec.monitoring.exporter.port == REDIS_PORT:
-        what = f"{REDIS_PORT} is the server's port, in the same pod"
+        what = f"port {REDIS_PORT} is already used by the server in the same pod"
         yield Broken(("monitoring", "exporter", "port"), what)
     yield from _board(spec.monitoring.board)
     if spec.monitoring.watch.secret and spec.tools.image is None:
-        what = "it needs tools.image: the image of Sturdis that watches (docs/install.md)"
+        what = "requires tools.image, the Sturdis image that runs `watch` (docs/install.md)"
         yield Broken(("monitoring", "watch", "secret"), what, (("tools", "image"),))
     listed = set()
     for position, queue in enumerate(spec.monitoring.queues):
         if queue in listed:
-            what = f'"{units.shortened(queue)}" is repeated'
+            what = f'"{units.shortened(queue)}" is listed twice'
             yield Broken(("monitoring", "queues", position), what)
         listed.add(queue)
 
@@ -289,10 +321,10 @@ def _monitoring(spec: Spec) -> Iterator[Broken]:
 def _board(board: Board) -> Iterator[Broken]:
     path = ("monitoring", "board")
     if board.image and not board.password_secret:
-        what = "the page shows the data of all jobs, so it needs a password"
+        what = "required, because bull-board shows the data of all jobs"
         yield Broken((*path, "passwordSecret"), what, ((*path, "image"),))
     if not board.image and board != Board():
-        what = "without an image there is no page; docs/board.md says how to build one"
+        what = "required to deploy bull-board; see docs/board.md for how to build the image"
         yield Broken((*path, "image"), what)
 
 
@@ -307,9 +339,9 @@ def _pod(spec: Spec) -> Iterator[Broken]:
             what = f'unknown key "{units.shortened(key)}"; {errors.did_you_mean(key, AFFINITIES)}'
             yield Broken(("pod", "affinity"), what)
     if millicores(pod.cpu) < 1:
-        yield Broken(("pod", "cpu"), "it is 0; use at least 1m")
+        yield Broken(("pod", "cpu"), "must be at least 1m")
     elif pod.cpu_limit is not None and millicores(pod.cpu_limit) < millicores(pod.cpu):
-        what = f"{pod.cpu_limit} is below the {pod.cpu} cores that are guaranteed"
+        what = f"{pod.cpu_limit} is less than the CPU request of {pod.cpu}"
         yield Broken(("pod", "cpuLimit"), what, (("pod", "cpu"),))
     for position, toleration in enumerate(pod.tolerations):
         if what := _wrong_toleration(toleration):
@@ -319,11 +351,11 @@ def _pod(spec: Spec) -> Iterator[Broken]:
 def _wrong_toleration(toleration: Toleration) -> str:
     """Return why Kubernetes would refuse a toleration; empty: it would not."""
     if toleration.operator == "Exists" and toleration.value:
-        return "with operator Exists there is no value"
+        return "value must be empty if operator is Exists"
     if toleration.operator != "Exists" and toleration.key is None:
         return "without a key, operator must be Exists, which tolerates every taint"
     if toleration.toleration_seconds is not None and toleration.effect != "NoExecute":
-        return "tolerationSeconds is for effect NoExecute"
+        return "tolerationSeconds requires effect NoExecute"
     return ""
 
 
@@ -341,16 +373,18 @@ def _metadata(spec: Spec) -> Iterator[Broken]:
     for section, written in (("labels", spec.labels), ("annotations", spec.annotations)):
         for key in written:
             if key in OWN_LABELS or key.startswith(OWN_PREFIXES):
-                yield Broken((section, key), "Sturdis sets it; use another key")
+                yield Broken((section, key), "this key is set by Sturdis; use another one")
 
 
 def _gitops(spec: Spec, environments: Collection[str]) -> Iterator[Broken]:
     address = (spec.gitops.repo_url or "").partition("://")[2].partition("/")[0]
     if ":" in address.rpartition("@")[0]:
-        what = "a password in the URL would be readable in Git; give Argo CD a Secret instead"
+        what = (
+            "a password in the URL would be readable in Git; store it in an Argo CD Secret instead"
+        )
         yield Broken(("gitops", "repoURL"), what)
     if environments and spec.gitops.environment not in environments:
-        what = f'"{spec.gitops.environment}" is not one of the environments'
+        what = f'"{spec.gitops.environment}" is not a defined environment'
         yield Broken(
             ("gitops", "environment"),
             f"{what}; {errors.did_you_mean(spec.gitops.environment, environments)}",

@@ -16,7 +16,7 @@ from sturdis.model.spec import Spec, environments, forms, yaml_lines
 from sturdis.model.spec.yaml_lines import Path, Problem, Text
 from sturdis.text import units
 
-NO_OTHER_POLICY = ": with any other policy the server may delete BullMQ's jobs and locks"
+NO_OTHER_POLICY = ": with any other policy, the server can delete BullMQ's jobs and locks"
 """Hint for a policy other than noeviction; see BullMQ, Going to production."""
 
 DIALECT = "https://json-schema.org/draft/2020-12/schema"
@@ -33,22 +33,23 @@ MOST_PROBLEMS = 20
 """Maximum number of problems in one error message."""
 
 EXPECTED: Mapping[str, str] = {
-    forms.SHORT_NAME: "lower-case letters, digits and hyphens, starting with a letter, at most 52 "
-    "characters",
-    forms.DNS_LABEL: "lower-case letters, digits and inner hyphens, at most 63 characters",
-    forms.DNS_SUBDOMAIN: "lower-case letters, digits, hyphens and dots, as in Kubernetes' names",
-    forms.SUBDOMAIN_OR_EMPTY: "lower-case letters, digits, hyphens and dots, or an empty string",
-    forms.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally with a registry before it",
-    forms.QUEUE_NAME: "the name of a queue, without a colon, which BullMQ does not allow",
-    forms.DISPLAY_NAME: "letters, digits, spaces and - . _ / : ( ), after a letter or digit",
-    forms.ONE_WORD: "one word of printable ASCII",
-    forms.CPU: "cores such as 250m, 0.5 or 2",
-    forms.QUALIFIED_NAME: "the key of a label, such as team or example.com/team",
-    forms.LABEL_VALUE: "at most 63 letters, digits, hyphens, dots and underscores",
+    forms.SHORT_NAME: "up to 52 lowercase letters, digits and hyphens, starting with a letter",
+    forms.DNS_LABEL: "up to 63 lowercase letters, digits and hyphens, with no hyphen at the start "
+    "or end",
+    forms.DNS_SUBDOMAIN: "lowercase letters, digits, hyphens and dots, as in Kubernetes names",
+    forms.SUBDOMAIN_OR_EMPTY: "lowercase letters, digits, hyphens and dots, or an empty string",
+    forms.IMAGE_REFERENCE: "an image such as redis:8.2.10, optionally prefixed with a registry",
+    forms.QUEUE_NAME: "a queue name without a colon, which BullMQ does not allow",
+    forms.DISPLAY_NAME: "letters, digits, spaces and - . _ / : ( ), starting with a letter or "
+    "digit",
+    forms.ONE_WORD: "printable ASCII characters without spaces",
+    forms.CPU: "a CPU amount such as 250m, 0.5 or 2",
+    forms.QUALIFIED_NAME: "a label key such as team or example.com/team",
+    forms.LABEL_VALUE: "up to 63 letters, digits, hyphens, dots and underscores",
     forms.DURATION: "a duration such as 90s, 1h30m or 30d",
-    forms.BUCKET_ADDRESS: "the place of an archive, s3://BUCKET/PREFIX",
-    forms.AGE_RECIPIENT: "a public key, age1…, as `age-keygen -y FILE` prints it",
-    forms.WEB_ADDRESS: "an address such as https://example.com/operations, without a #",
+    forms.BUCKET_ADDRESS: "a backup location such as s3://BUCKET/PREFIX",
+    forms.AGE_RECIPIENT: "a public key (age1…), as printed by `age-keygen -y FILE`",
+    forms.WEB_ADDRESS: "a URL such as https://example.com/operations, without a #",
 }
 """The description of each pattern, for error messages."""
 
@@ -83,7 +84,9 @@ def _schema_violations(text: Text) -> Iterator[Problem]:
         elif isinstance(error.kind, kinds.PropertyNames):
             refused: Any = error.kind.error
             key, form = str(refused.instance), refused.kind.pattern
-            what = f"{_path_prefix(path)}{_shown(key)} is not a valid name: {EXPECTED[form]}"
+            what = (
+                f"{_path_prefix(path)}{_shown(key)} is not a valid name; expected {EXPECTED[form]}"
+            )
             yield Problem(text.line((*path, key), key=True), what)
         else:
             yield Problem(
@@ -94,7 +97,7 @@ def _schema_violations(text: Text) -> Iterator[Problem]:
 def _missed_by_schema(text: Text) -> list[Problem]:
     """Return numbers such as 9121.0, which are whole for a JSON Schema but not for msgspec."""
     return [
-        Problem(text.line(path), f"{_path_prefix(path)}{value} is not written as a whole number")
+        Problem(text.line(path), f"{_path_prefix(path)}{value} must be written as an integer")
         for path, value in environments.leaves(text.plain)
         if isinstance(value, float)
     ]
@@ -126,14 +129,17 @@ def _wrong_value(plain: object, path: Path, error: Any) -> str:
     value = _value_at(plain, path)
     wanted = error.kind.types if error.kind.name == "type" else ()
     if not path:
-        return f"{_message(error, value)}: a spec is keys and values, such as name: redis"
+        return (
+            f"{_message(error, value)}; the config file must contain keys and values, such as "
+            "name: redis"
+        )
     if value is None:
         missing = "keys, or {}" if wanted == ["object"] else "a value"
-        return f"it is empty: add {missing}, or remove it"
+        return f"the value is empty; add {missing}, or remove the key"
     if path[-1:] in SECRETS:  # it may be the password itself
-        return f"it is not the name of a Secret: {EXPECTED[forms.DNS_SUBDOMAIN]}"
+        return f"not a valid Secret name; expected {EXPECTED[forms.DNS_SUBDOMAIN]}"
     if isinstance(value, bool):
-        hint = "YAML reads a bare yes, no, on or off as true or false: quote the word"
+        hint = "YAML reads an unquoted yes, no, on or off as a boolean, so put it in quotes"
         return f"{_message(error, value)}; {hint}"
     if _takes_quantity(_schema_at(path)):
         return _quantity_error(value)
@@ -144,7 +150,7 @@ def _hint(path: Path, value: object, wanted: Sequence[str]) -> str:
     if "integer" in wanted and isinstance(value, str) and value.isdecimal():
         return "; remove the quotes"
     if path[-2:] in DURATIONS and isinstance(value, int | float):
-        return f"; it needs a unit, as in {value}{DURATIONS[path[-2:]]}"
+        return f"; add a unit, as in {value}{DURATIONS[path[-2:]]}"
     return NO_OTHER_POLICY if path[-1] == "maxmemoryPolicy" else ""
 
 
@@ -168,7 +174,7 @@ def _quantity_error(value: Any) -> str:
         units.parse_bytes(value)
     except ValueError as error:
         return str(error)
-    return f"{_shown(value)} is not a quantity of bytes such as 512Mi or 1.5Gi"
+    return f"{_shown(value)} is not a valid size; use a value such as 512Mi or 1.5Gi"
 
 
 def _shown(value: object) -> str:

@@ -32,7 +32,10 @@ def annotated(file: SpecFile, environment: str | None = None) -> str:
         lines += _comment(environments.DESCRIPTION, "")
         lines += _tree({environments.KEY: file.overlays}, "")
     else:
-        lines += (f"# None: this is the environment {environment} itself.", "environments: {}")
+        lines += (
+            f"# Empty, because the settings above already include the environment {environment}.",
+            "environments: {}",
+        )
     return "\n".join(lines)
 
 
@@ -48,7 +51,7 @@ def _section(
             yield f"{indent}{field.encode_name}:"
             yield from _section(spec, value, origins, here)
         elif here == rules.DASHBOARD and value and spec.profile == "plain":
-            yield f"{indent}# {field.encode_name}: needs profile: full"
+            yield f"{indent}# {field.encode_name}: requires profile: full"
         else:
             remark = _remark(spec, here, value, origins)
             yield f"{indent}{field.encode_name}: {_value(value)}{remark}"

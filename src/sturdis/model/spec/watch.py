@@ -13,23 +13,23 @@ class Watch(Section, frozen=True):
     secret: Annotated[
         Subdomain | None,
         Meta(
-            description="Name of a Secret whose key STURDIS_NOTIFY has the URLs for messages, and "
-            "STURDIS_HEARTBEAT the one for the heartbeat. With it, a pod or a Compose service "
-            "watches the server (docs/watch.md). It needs `tools.image`. Default none."
+            description="Name of a Secret with the notification URLs in the key STURDIS_NOTIFY, "
+            "and the heartbeat URL in STURDIS_HEARTBEAT. Default none. If set, a pod or Compose "
+            "service monitors the server (docs/watch.md). Requires `tools.image`."
         ),
     ] = None
     every: Annotated[
         Annotated[str, Meta(pattern=DURATION)],
-        Meta(description="Time between rounds, also for `up --watch`. Default 1m."),
+        Meta(description="Interval between checks, also for `up --watch`. Default 1m."),
     ] = "1m"
     name: Annotated[
         Annotated[str, Meta(pattern=DISPLAY_NAME, max_length=60)] | None,
-        Meta(description="What messages call the deployment. Default none: its address."),
+        Meta(description="Name for the deployment in alerts. Default none: its address is used."),
     ] = None
     url: Annotated[
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
-            description="Address at which your team opens the page, for a link in messages. "
+            description="URL at which your team opens the dashboard, for the link in alerts. "
             "Default none."
         ),
     ] = None

@@ -77,7 +77,7 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
     """Return the parsed text and its problems; `kind` names the type of file in messages."""
     if len(text) > MAX_BYTES:
         return Text(None), [
-            Problem(1, f"longer than {MAX_BYTES >> 10} KiB, the maximum for a {kind}")
+            Problem(1, f"the file is larger than {MAX_BYTES >> 10} KiB, the maximum for a {kind}")
         ]
     try:
         loader = _Loader(text)
@@ -90,7 +90,7 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
         return Text(None), [_pasting_problem(text, problem.line) or problem]
     except yaml.reader.ReaderError as error:
         line = text.count("\n", 0, error.position) + 1
-        what = f"not a {kind} in YAML: unacceptable character U+{ord(text[error.position]):04X}"
+        what = f"invalid YAML: the character U+{ord(text[error.position]):04X} is not allowed"
         return Text(None), [Problem(line, what)]
     else:
         return Text({} if plain is None and not problems else plain, node), problems
@@ -98,22 +98,24 @@ def read(text: str, kind: str = "spec") -> tuple[Text, list[Problem]]:
 
 def _unreadable(error: yaml.MarkedYAMLError, kind: str) -> str:
     if isinstance(error, _AliasError):
-        return "aliases are not supported: repeat the value"
-    reason = error.problem or error.context or "it cannot be read"
+        return "YAML aliases are not supported; repeat the value instead"
+    reason = error.problem or error.context or "cannot parse the file"
     if "'\\t'" in reason:
-        return f"not a {kind} in YAML: a tab where YAML requires spaces"
+        return "invalid YAML: use spaces instead of a tab"
     if reason == "but found another document":
-        return f"not a {kind} in YAML: a second document; a {kind} has only one"
-    return f"not a {kind} in YAML: {reason}"
+        return f"found a second YAML document, but a {kind} can only contain one"
+    return f"invalid YAML: {reason}"
 
 
 def _pasting_problem(text: str, up_to_line: int) -> Problem | None:
     """Detect a code fence or no-break space from pasting, for which YAML's error is obscure."""
     for number, line in enumerate(text.split("\n")[:up_to_line], start=1):
         if line.lstrip("\ufeff ").startswith("```"):
-            return Problem(number, "``` is the code fence of Markdown, not YAML: remove the line")
+            return Problem(number, "``` is a Markdown code fence, not YAML; remove this line")
         if "\xa0" in line.partition("#")[0]:
-            return Problem(number, "it contains U+00A0, a no-break space: type a space instead")
+            return Problem(
+                number, "found a no-break space (U+00A0); replace it with a normal space"
+            )
     return None
 
 
@@ -156,7 +158,7 @@ def _node_problems(node: yaml.Node) -> Iterator[Problem]:
             yield Problem(line, what)
         elif key.value in first_lines:
             yield Problem(
-                line, f'"{key.value}" is repeated; it is already in line {first_lines[key.value]}'
+                line, f'duplicate key "{key.value}", first defined on line {first_lines[key.value]}'
             )
         else:
             first_lines[key.value] = line
@@ -165,9 +167,9 @@ def _node_problems(node: yaml.Node) -> Iterator[Problem]:
 
 def _key_problem(key: yaml.Node) -> str:
     if key.tag == _TAG + "merge":
-        return "merge keys (<<) are not supported: repeat the values"
+        return "merge keys (<<) are not supported; repeat the values instead"
     if not isinstance(key, yaml.ScalarNode) or key.tag != _TAG + "str":
-        return "a key must be a plain word"
+        return "keys must be plain strings"
     return _unprintable(key.value)
 
 
@@ -180,9 +182,9 @@ def _value_problem(node: yaml.Node) -> str:
         return what
     shown = node.value if len(node.value) <= _LONGEST_SHOWN else node.value[:_LONGEST_SHOWN] + "…"
     if kind not in _PLAIN_KINDS:
-        return f"YAML reads {shown!r} as a {kind}, which is not allowed here: quote it"
+        return f"YAML reads {shown!r} as a {kind}, which is not allowed here; put it in quotes"
     if kind != "str" and node.tag != _tag_of_plain(node.value):
-        return f"{shown!r} is not a {kind}, as its tag says: remove the tag"
+        return f"{shown!r} is tagged as {kind}, but has another type; remove the tag"
     return _number_problem(kind, node.value, shown)
 
 
@@ -194,9 +196,12 @@ def _tag_of_plain(value: str) -> str:
 
 def _number_problem(kind: str, value: str, shown: str) -> str:
     if (kind == "int" and not _DECIMAL.fullmatch(value)) or (kind == "float" and ":" in value):
-        return f"YAML does not read {shown} as a decimal number: quote it, or write it differently"
+        return (
+            f"YAML does not read {shown} as a decimal number; put it in quotes, or write it as a "
+            "plain decimal"
+        )
     if kind == "int" and len(value.lstrip("+-")) > MOST_DIGITS:
-        return f"{shown} is too large for 64 bits"
+        return f"{shown} does not fit in 64 bits"
     return ""
 
 
@@ -204,11 +209,11 @@ def _unprintable(text: str) -> str:
     """Return the problem of an invisible character in a key or value, if there is one."""
     for char in text:
         if char in "\r\n\x85\u2028\u2029":
-            return "it contains a line break"
+            return "line breaks are not allowed here"
         if "\ud800" <= char <= "\udfff":
-            return "it contains half of a character"
+            return "found an unpaired Unicode surrogate"
         if not char.isprintable():
-            return f"it contains U+{ord(char):04X}, an invisible character"
+            return f"found an invisible character (U+{ord(char):04X})"
     return ""
 
 

@@ -88,8 +88,7 @@ def elect(
     last_master = holdings[named or 0]
     reasons = {
         "it was selected with --promote": promote is not None,
-        f"{members.SERVERS[source]} cannot start, so its data was copied to this server": master
-        != source,
+        f"{members.SERVERS[source]} cannot start, so its data was copied": master != source,
         "no other server has data; later writes that only they had are lost": is_replaced
         and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
         "the previous master contains data from a different deployment": is_replaced

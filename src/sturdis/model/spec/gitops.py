@@ -1,0 +1,45 @@
+"""The section `gitops` of a spec."""
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from sturdis.model.spec.forms import DNS_LABEL, ONE_WORD, Section, Subdomain
+
+
+class GitOps(Section, frozen=True):
+    """How Argo CD finds the deployment."""
+
+    application: Annotated[
+        bool,
+        Meta(
+            description="Whether `render` writes an Argo CD Application. Default true. Set it to "
+            "false for Flux or kubectl, which do not need a repoURL."
+        ),
+    ] = True
+    repo_url: Annotated[
+        Annotated[str, Meta(pattern=ONE_WORD, max_length=2048)] | None,
+        Meta(
+            description="URL of the Git repository that Argo CD reads, without a password. "
+            "Default: the current repository's origin remote."
+        ),
+    ] = msgspec.field(default=None, name="repoURL")
+    revision: Annotated[
+        str,
+        Meta(
+            pattern=ONE_WORD,
+            max_length=256,
+            description="Branch, tag or commit that Argo CD tracks. Default main.",
+        ),
+    ] = "main"
+    project: Annotated[
+        Subdomain, Meta(description="Argo CD project. Default: `default`, which always exists.")
+    ] = "default"
+    environment: Annotated[
+        str,
+        Meta(
+            pattern=DNS_LABEL,
+            description="Environment that the Argo CD Application deploys. Default prod.",
+        ),
+    ] = "prod"
