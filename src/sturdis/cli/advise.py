@@ -1,23 +1,21 @@
 """`sturdis advise`: headroom, tuning tips, and ways to scale."""
 
-import sys
 from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import reading_status
+from sturdis.cli.queues.coverage import gap_list, reading_status
 from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
-from sturdis.cli.shared.findings import Entry, report
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import columns
-from sturdis.text.pasteable import wrapped
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterator
 
     from sturdis.health.advise.moves import Move
     from sturdis.health.advise.run import Advice
@@ -29,22 +27,27 @@ if TYPE_CHECKING:
     type=Seconds(min=1),
     default=10,
     metavar="SECONDS",
-    help="How long to measure (default: 10s).",
+    help="How long to measure the load (default: 10s).",
 )
 @click.option(
     "--downtime",
     type=Seconds(min=1),
     default=60,
     metavar="SECONDS",
-    help="Longest acceptable restart (default: 60s).",
+    help="The longest downtime that you can accept during a restart (default: 60s).",
 )
 @click.option(
     "--measure",
     is_flag=True,
-    help="Also benchmark a local server with the same settings.",
+    help="Also benchmark a temporary server on this machine with the same settings.",
 )
-@click.option("--server", metavar="PATH", help="Server binary for --measure.")
-@click.option("-v", "--verbose", is_flag=True, help="List every way to scale, with its cost.")
+@click.option("--server", metavar="PATH", help="Server binary to benchmark. Implies --measure.")
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="List all scaling options with their benefits, risks and effort.",
+)
 @place_options
 @json_option
 @click.pass_obj
@@ -58,15 +61,16 @@ def command(
     target: str | None,
     place: Place,
 ) -> int:
-    """Estimate headroom, and suggest how to scale.
+    """Estimate spare capacity and suggest how to scale.
 
-    Read-only. Run it under typical load: headroom is a multiple of the load that it measures.
+    Measures the server's current load, and reports how many times that load each resource can
+    handle. Run it under typical load. It does not change anything on the server.
     """
     from sturdis.health.advise import run
 
     spec = place.spec
     request = place.anywhere(output, target, "advise")
-    with spinner(f"measuring for {seconds:.0f}s"):
+    with spinner(f"measuring the load for {seconds:.0f}s"):
         advice = run.advise(
             request,
             spec,
@@ -87,59 +91,44 @@ def command(
 def _text(advice: "Advice", *, verbose: bool) -> str:
     from sturdis.health.advise import moves
 
-    width = columns(sys.stdout)
-    tips = (Entry("tune", tip.about, tip.seen, "", do=tip.do) for tip in advice.tips)
     is_cluster = advice.coverage.nodes > 1
     ways = (
         moves.helping(advice.rooms, is_cluster=is_cluster) if advice.verdict.stay is False else ()
     )
-    parts = (
-        report(advice.target, _summary(advice), [], tips),
-        "\n".join(_headroom_lines(advice, width)),
-        "\n".join(_moves(moves.MOVES if verbose else ways, width)),
-        "\n".join(wrapped(advice.verdict.text, width, "  ")),
+    answer, _period, next_step = advice.verdict.text.partition(". ")
+    color = {True: "green", False: "red", None: "yellow"}[advice.verdict.stay]
+    rooms = (
+        (room.name, "unknown" if room.times is None else moves.shown(room.times), room.seen)
+        for room in advice.rooms
     )
-    return "\n\n".join(part for part in parts if part)
+    return screen.sections(
+        screen.lines(screen.headline(answer.removesuffix("."), color), screen.paragraph(next_step)),
+        screen.fields(_measured(advice)),
+        screen.table(("resource", "capacity", "details"), rooms, right={"capacity"}),
+        *(screen.problem("tune", tip.about, tip.seen, fix=tip.do) for tip in advice.tips),
+        *map(_move, moves.MOVES if verbose else ways),
+        gap_list("There may be more queues and jobs:", advice.coverage.gaps),
+    )
 
 
-def _summary(advice: "Advice") -> str:
+def _measured(advice: "Advice") -> "Iterator[tuple[str, str]]":
     load = advice.load
-    summary = (
-        f"in {load.seconds:.0f}s: {load.added:.1f} jobs/s added, {load.finished:.1f} finished, in "
-        f"{load.queues} queues; {load.commands:.0f} commands/s"
-    )
+    yield "Server", advice.target
+    if advice.coverage.nodes > 1:
+        masters = counted(advice.coverage.nodes_searched, "master")
+        yield "Cluster", f"total load of {masters}, and the lowest capacity among them"
+    yield "Measured", f"{counted(load.queues, 'queue')} for {load.seconds:.0f}s"
+    yield "Jobs", f"{load.added:.1f}/s added, {load.finished:.1f}/s finished"
+    yield "Commands", f"{load.commands:.0f}/s"
     if load.mix and not load.counts_waiting:
         shares = (
             (usage.name, usage.microseconds / load.seconds / 10_000) for usage in load.mix[:3]
         )
-        top_commands = ", ".join(f"{name} {share:.1f}%" for name, share in shares)
-        summary += f"\nCPU by command: {top_commands}"
-    if advice.coverage.nodes > 1:
-        summary += f"\n{advice.coverage.nodes_searched} masters together; each limit is that of the"
-        summary += " master that reaches it first"
-    if not advice.complete:
-        summary += f"\nthere may be more queues and jobs: {advice.coverage}"
-    return summary
+        yield "CPU by command", ", ".join(f"{name} {share:.1f}%" for name, share in shares)
 
 
-def _headroom_lines(advice: "Advice", width: int) -> "Iterator[str]":
-    from sturdis.health.advise.moves import shown
-
-    yield "headroom, as a multiple of this load"
-    for room in advice.rooms:
-        times = "unknown" if room.times is None else shown(room.times)
-        yield from _row(f"  {room.name:<12}{times:<16}", room.seen, width)
-
-
-def _moves(ways: "Sequence[Move]", width: int) -> "Iterator[str]":
-    for move in ways:
-        yield move.to
-        for name, text in (("gain", move.gain), ("jobs", move.jobs), ("work", move.work)):
-            yield from _row(f"  {name}  ", text, width)
-
-
-def _row(label: str, text: str, width: int) -> "Iterator[str]":
-    """Yield a label and its wrapped text, with continuation lines aligned under the text."""
-    lines = wrapped(text, width - len(label))
-    yield label + lines[0]
-    yield from (" " * len(label) + line for line in lines[1:])
+def _move(move: "Move") -> str:
+    details = (("Benefit", move.gain), ("Risk to jobs", move.jobs), ("Effort", move.work))
+    return screen.lines(
+        screen.headline(f"Option: {move.to}"), screen.fields(details, screen.INDENT)
+    )

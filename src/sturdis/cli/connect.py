@@ -14,15 +14,18 @@ from sturdis.cli.shared.targets import TargetCommand
     "form",
     flag_value="node",
     default=True,
-    help="Node ES module or TypeScript (default).",
+    help="Print an ES module for Node.js or TypeScript (the default).",
 )
-@click.option("--commonjs", "form", flag_value="commonjs", help="Node with require.")
-@click.option("--python", "form", flag_value="python", help="Python.")
+@click.option(
+    "--commonjs", "form", flag_value="commonjs", help="Print CommonJS code that uses require()."
+)
+@click.option("--python", "form", flag_value="python", help="Print Python code.")
 @click.option(
     "--variables",
     "form",
     flag_value="variables",
-    help="Environment variables; with --context, a container's env.",
+    help="Print environment variables. With --context, print an env block for a Kubernetes "
+    "container.",
 )
 @reach_options
 @cluster_options
@@ -31,10 +34,11 @@ from sturdis.cli.shared.targets import TargetCommand
 @json_option
 @click.pass_obj
 def command(output: Output, form: str, target: str | None, place: Place) -> None:
-    """Print BullMQ connection code, ready to paste.
+    """Print BullMQ connection code for your application.
 
-    A sentinel or a Redis Cluster node gives the connection for the whole group. The password is
-    never printed: the code reads REDIS_PASSWORD.
+    The code includes the retry and timeout settings that keep workers running through a restart or
+    a failover. If you pass a Sentinel or a Redis Cluster node, the code connects to the whole
+    group. The password is never printed: the code reads it from REDIS_PASSWORD.
     """
     from sturdis.deploy.connect import run
     from sturdis.model.bullmq import connection

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.queues.options import Place, place_options
-from sturdis.cli.shared import completion
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Seconds
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
@@ -24,20 +24,16 @@ COLOURS = {"ok": "green", "stuck": "red", "unknown": "yellow"}
     type=Seconds(min=1),
     default=30,
     metavar="SECONDS",
-    help="How long jobs may wait untaken (default: 30s).",
+    help="How long to wait for a worker to pick up a job (default: 30s).",
 )
 @click.option(
-    "--strict", is_flag=True, help="Exit with 3 if a queue is missing or its state unknown."
+    "--strict",
+    is_flag=True,
+    help="Exit with code 3 if a queue does not exist or cannot be checked.",
 )
 @place_options
 @json_option
-@click.argument(
-    "queues",
-    nargs=-1,
-    required=True,
-    metavar="QUEUE…",
-    shell_complete=completion.queue_names,
-)
+@click.argument("queues", nargs=-1, required=True, metavar="QUEUE…")
 @click.pass_obj
 def command(
     output: Output,
@@ -47,32 +43,42 @@ def command(
     queues: tuple[str, ...],
     place: Place,
 ) -> int:
-    """Fail if jobs wait and no worker takes them.
+    """Check that workers are processing a queue.
 
-    A read-only check for a worker's liveness probe, or for cron. QUEUE is a name, or PREFIX:NAME
-    if the prefix is not `bull`.
+    Fails if jobs are waiting and no worker picks them up. The check is read-only, and is designed
+    for a worker's liveness probe or a cron job. QUEUE is a queue name, or PREFIX:NAME if the
+    prefix is not `bull`.
 
-    Exit status: 1 if a queue is stuck, else 0, even if the server does not answer.
+    Exit code: 1 if a queue is stuck. Otherwise 0, even if the server is unreachable.
     """
     from sturdis.health.probe import run
 
     request, spec = place.request(output, target, "probe", *queues)
     result = run.probe(queues, request, seconds=seconds, spec=spec)
     if result.replica_of:
-        output.warning(f"{result.target} is a replica of {result.replica_of}: its data may lag")
+        output.warning(
+            f"{result.target} is a replica of {result.replica_of}, so its data may be out of date"
+        )
     if output.json:
         verdicts = [_values(verdict) for verdict in result.queues]
         coverage = result.coverage.values()
         output.value({"target": result.target, "queues": verdicts, "coverage": coverage})
     else:
-        for verdict in result.queues:
-            state = paint(f"{verdict.state.value:<9}", COLOURS[verdict.state.value])
-            output.text(f"{state}{verdict.queue}: {verdict.why}")
+        output.text(
+            screen.fields(
+                (
+                    paint(verdict.state.value, COLOURS[verdict.state.value]),
+                    f"{verdict.queue}: {verdict.why}",
+                )
+                for verdict in result.queues
+            )
+        )
         lacks_hint = any(
             verdict.exists is False and not verdict.nearest for verdict in result.queues
         )
         if lacks_hint and not result.coverage.is_complete:
-            output.text(f"a queue with a similar name may exist: {result.coverage}")
+            gaps = f"The search for a similar queue name was incomplete: {result.coverage}"
+            output.text(screen.paragraph(gaps))
     return result.exit_status(strict=strict)
 
 

@@ -39,14 +39,16 @@ def command(modules: Path) -> Sequence[str]:
     missing = [name for name in PACKAGES if not (modules / "node_modules" / name).is_dir()]
     if program is None or missing:
         why = (
-            f"there is no {missing[0]} in {modules}/node_modules" if program else "no node on PATH"
+            f"{missing[0]} was not found in {modules}/node_modules"
+            if program
+            else "Node.js was not found on PATH"
         )
         install = f"{shell_command('cd', str(modules))} && {shell_command(*INSTALL)}"
         raise MachineError(
             "machine.no_board",
-            "bull-board is not installed here",
+            "bull-board is not installed",
             why=why,
-            do=f"install Node 20 or newer, then: {install}",
+            do=f"install Node.js 20 or newer, then install the packages:\n  {install}",
         )
     return (program, str(SCRIPT), str(modules.resolve()))
 
@@ -178,10 +180,13 @@ def _sentinel_options(master_name: str, sentinels: Sequence[Address]) -> dict[st
 
 
 def _not_started(errors: str) -> MachineError:
-    lines = [line for line in errors.splitlines() if "Error" in line] or ["it said nothing"]
+    lines = [line for line in errors.splitlines() if "Error" in line] or [
+        "the process printed no error message"
+    ]
     return MachineError(
         "machine.no_board",
         "bull-board did not start",
         why=lines[0],
-        do=f"choose another port with --port, or renew its packages: {shell_command(*INSTALL)}",
+        do="choose a different port with --port, or reinstall the packages:\n"
+        f"  {shell_command(*INSTALL)}",
     )

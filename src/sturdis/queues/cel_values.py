@@ -66,7 +66,7 @@ def _whole_number(name: str, stored: bytes) -> int:
     value = loads(name, stored or b"0", _integer, float)
     if isinstance(value, int | float) and abs(value) < 2**63 and value == int(value):
         return int(value)
-    raise UnevaluableError(f"{name} is not a whole number")
+    raise UnevaluableError(f"{name} is not an integer")
 
 
 class Substitution:

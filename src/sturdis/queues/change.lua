@@ -341,7 +341,7 @@ if option ~= "preview" then
   -- Where nothing shows which release paused the queue, a job could be put where resuming loses it.
   if not is_removal and settings[1] and release == 0
     and call("EXISTS", base .. "paused", base .. "wait") == 0 then
-    return redis.error_reply("PAUSED and it is not known by which release of BullMQ")
+    return redis.error_reply("PAUSED the queue is paused, and its BullMQ version is unknown")
   end
   refusal("DEL", base .. "sturdis:nothing")  -- a full Redis allows this write, and then all that follow
 end

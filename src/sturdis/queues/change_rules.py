@@ -42,10 +42,11 @@ def states_for(action: Action, wanted: Search) -> Sequence[str]:
     if action == "remove" and not wanted.is_narrow:
         raise UsageError(
             "usage",
-            "no filter says which jobs to remove",
-            why="without one it would be all failed jobs",
-            do="name ids; or add --data, --contains, --where, --reason, --name or --since; "
-            "or --state failed for all of them",
+            "specify which jobs to remove",
+            why="without a filter, all failed jobs would be removed",
+            do="pass job IDs, or filter with --data, --contains, --where, --reason, --name or "
+            "--since.\n"
+            "To remove all failed jobs, pass --state failed",
         )
     return REMOVABLE if action == "remove" and wanted.ids else DEFAULT_STATES[action]
 
@@ -103,7 +104,8 @@ def plan(
             "usage",
             f"nothing to {action} in {queue}",
             why=described(skipped),
-            do=f"`{sturdis()} queues show QUEUE ID` shows a job; --state names other states",
+            do=f"inspect the job with `{sturdis()} queues show QUEUE ID`, or select a different "
+            "state with --state",
         )
     return Plan(
         action, queue, selected, major, unevaluated, skipped, stayed, resets_attempts, search.states
@@ -123,8 +125,8 @@ def _skipped(
         if job not in existing:
             return "does not exist"
         if states.get(job) in search.parts:
-            return "does not pass the filters"
-        return f"is {states.get(job, 'in no state')}"
+            return "does not match the filters"
+        return f"is {states.get(job, 'not in any state')}"
 
     return {job: why(job) for job in missing}
 
@@ -143,7 +145,10 @@ def require_release(link: Link, wanted: Plan) -> None:
     if wanted.action == "remove" or wanted.release:
         return
     if find.depend_on_release(link, wanted.queue, wanted.selected):
-        why = "each keeps jobs with a priority or a parent, or of a paused queue, elsewhere"
+        why = (
+            "each version stores prioritized jobs, child jobs and the jobs of paused queues "
+            "differently"
+        )
         raise releases.unknown_release(wanted.queue, why)
 
 
@@ -213,7 +218,7 @@ def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> boo
     """
     major = releases.release_for_pausing(link, queue, release)
     if not major:
-        raise releases.unknown_release(queue, "releases pause in two ways")
+        raise releases.unknown_release(queue, "pausing works differently depending on the version")
     return pausing.pause(link, queue, major, Pause(log.who(), why, log.now()))
 
 

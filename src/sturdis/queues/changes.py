@@ -127,7 +127,7 @@ def require_success(link: Link, action: Action, queue: Queue, step: Step) -> Non
         TargetError: `target.not_allowed`.
     """
     if step.error:
-        raise scripts.refused(link, f"{action} jobs of {queue}", queue, step.error.encode())
+        raise scripts.refused(link, f"{action} jobs in {queue}", queue, step.error.encode())
 
 
 def _step(reply: Reply) -> Step:

@@ -44,7 +44,7 @@ def loads(
             stored.decode(), parse_int=integer, parse_float=fraction, parse_constant=fraction
         )
     except ValueError as error:
-        raise UnevaluableError(f"{name} is not JSON") from error
+        raise UnevaluableError(f"{name} is not valid JSON") from error
     except RecursionError as error:
         raise UnevaluableError(f"{name} is nested too deeply") from error
 
@@ -83,9 +83,10 @@ def data_filter(typed: str) -> DataFilter:
     if not (equals and all(steps) and text) or text.startswith("=") or path[-1] in "!<> ":
         raise UsageError(
             "usage",
-            f"--data {printable(typed)} is not PATH=VALUE",
-            why="it takes keys joined by dots, one =, and the value that they must lead to",
-            do="""write --data customer.id=42, or --data 'note=""' for an empty string""",
+            f"invalid --data filter: {printable(typed)}",
+            why="expected PATH=VALUE, where PATH is one or more keys separated by dots",
+            do="use a filter such as --data customer.id=42. To match an empty string, use "
+            "--data 'note=\"\"'",
         )
     try:
         value = loads("the value", text.encode(errors="surrogatepass"))

@@ -75,7 +75,9 @@ def export(
         )
         if tally.unread:
             jobs = counted(len(tally.unread), "job")
-            gap = f"{jobs} not read: too large for the server's free memory or its reply limit"
+            gap = (
+                f"could not read {jobs}: too large for the server's free memory or reply size limit"
+            )
             coverage = replace(coverage, failures=(*coverage.failures, gap))
         size = file.finish(coverage.gaps)
     return Exported([snapshot.queue for snapshot in snapshots], tally, coverage, size)

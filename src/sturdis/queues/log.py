@@ -64,4 +64,4 @@ def recording(
         try:
             write(task, target, **details)
         except OSError as error:
-            warn(f"the change is not in the log of changes: {error.strerror}")
+            warn(f"cannot record this change in queues.log: {error.strerror}")

@@ -113,7 +113,8 @@ def look(link: Link, queue: Queue, job: bytes) -> JobDetail:
                 return JobDetail(queue, state, replace(jobs[0], place=place))
     raise UsageError(
         "usage",
-        f"there is no job {printable(text(job))} in {queue}",
-        why="it was never added, or was removed, as removeOnComplete and removeOnFail do",
-        do=f"`{sturdis()} queues find` with the same queue and target lists its jobs",
+        f"job {printable(text(job))} not found in {queue}",
+        why="the job was never added, or has been removed (for example by removeOnComplete or "
+        "removeOnFail)",
+        do=f"run `{sturdis()} queues find` with the same queue and server to list its jobs",
     )

@@ -38,7 +38,7 @@ class MemoryUse(Struct, frozen=True):
         return 100 * self.used <= ENOUGH_PERCENT * self.limit or not self.limit
 
     def __str__(self) -> str:
-        limit = f"of {human_bytes(self.limit)}" if self.limit else "(there is no limit)"
+        limit = f"of {human_bytes(self.limit)}" if self.limit else "(no limit set)"
         return f"{human_bytes(self.used)} {limit}"
 
 
@@ -117,7 +117,7 @@ def of_jobs(link: Link, queue: Queue, state: State, size: int) -> MemoryShare:
     children = ask(link, [("HEXISTS", key(job), "parentKey") for job in ids])
     total, error = _estimated([sum(sizes) for sizes in zip(hashes, *others, strict=True)], size)
     return MemoryShare(
-        what=f"{state.name} jobs of {queue}",
+        what=f"{state.name} jobs in {queue}",
         queue=queue,
         kind=state.name,
         count=size,
@@ -145,7 +145,7 @@ def _sample_ids(link: Link, queue: Queue, state: State, size: int) -> Sequence[s
 def _events(link: Link, snapshots: Sequence[QueueSnapshot]) -> Iterator[MemoryShare]:
     for snapshot in queues.measure_events(link, snapshots):
         if snapshot.events:
-            what = f"events of {snapshot.queue}"
+            what = f"events in {snapshot.queue}"
             yield MemoryShare(
                 what, snapshot.queue, "events", snapshot.events, snapshot.events_bytes
             )

@@ -30,7 +30,7 @@ SEARCH_EVERY = 30.0
 RETRY_SECONDS = 5.0
 """Seconds between two searches while a master of a cluster does not answer."""
 
-REFUSAL = "the server refuses to show its queues"
+REFUSAL = "cannot read the queues on this server"
 
 SHARE = 50
 """Sleep at least this many times as long as the work took, to use about 2 % of a core."""

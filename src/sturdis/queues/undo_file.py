@@ -140,4 +140,6 @@ def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
 
 
 def _reported(path: Path) -> contextlib.AbstractContextManager[None]:
-    return reported(path, "no more jobs are changed", "name another file with --export FILE")
+    return reported(
+        path, "no further jobs were changed", "choose a different file with --export FILE"
+    )

@@ -72,13 +72,14 @@ def condition(expression: str) -> Condition:
         python = "3.14" if sys.version_info >= (3, 15) else ""
         raise UsageError(
             "usage",
-            "--where needs CEL, which is not installed",
-            why=f"cel-expr-python needs Python {python} or older" if python else str(error),
-            do=f"{installation.install_beside('cel-expr-python', python)}\n"
-            "--data, --contains, --reason, --name and --since work without it",
+            "--where requires the CEL library, which is not installed",
+            why=f"cel-expr-python requires Python {python} or older" if python else str(error),
+            do="filter with --data, --contains, --reason, --name or --since instead, or install "
+            "the library:\n"
+            f"  {installation.install_beside('cel-expr-python', python)}",
         ) from error
     if len(expression) > LONGEST:
-        raise _invalid(expression, f"it has more than {LONGEST} characters")
+        raise _invalid(expression, f"the expression is longer than {LONGEST} characters")
     kinds = dict.fromkeys(TEXTS, cel.Type.STRING) | dict.fromkeys(NUMBERS, cel.Type.INT)
     kinds |= dict.fromkeys(VALUES, cel.Type.DYN)
     environment = cel.NewEnv(config=cel.NewEnvConfigFromYaml(ENVIRONMENT), variables=kinds)
@@ -155,7 +156,9 @@ class _Evaluator:
         if kind == "BOOL":
             return bool(value)
         if kind != "ERROR":
-            raise _invalid(self._expression, f"it is not true or false, but {kind}")
+            raise _invalid(
+                self._expression, f"the expression must return true or false, but returns {kind}"
+            )
         why = str(value)
         if "regular expression" in why:
             raise _invalid(self._expression, why)
@@ -167,7 +170,9 @@ class _Evaluator:
 _CODE = re.compile(r"\\(?:x|0|[pP]\{?\^?C)")
 """Regex escapes that match by code point or class, and so would miss a placeholder character."""
 
-_UNCERTAIN = "the result depends on a NUL or half a surrogate pair, which CEL cannot take"
+_UNCERTAIN = (
+    "the result depends on a NUL character or an unpaired surrogate, which CEL does not support"
+)
 
 _TEXT = r"""(?:"(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*')"""
 _OPERATOR_ALIAS = re.compile(
@@ -196,7 +201,7 @@ EXAMPLE = 'data.customer == "42" && failedReason.contains("timeout")'
 def _invalid(expression: str, why: str) -> UsageError:
     return UsageError(
         "usage",
-        f"not a condition: {shortened(expression)}",
+        f"invalid --where expression: {shortened(expression)}",
         why=why.removeprefix("INVALID_ARGUMENT: ").removesuffix(" [INVALID_ARGUMENT]"),
-        do=f"write it in CEL: {EXAMPLE}",
+        do=f"write the condition in CEL (Common Expression Language), for example:\n  {EXAMPLE}",
     )

@@ -53,13 +53,13 @@ def run(
         try:
             return asyncio.run(_run(address, prefix, seconds))
         except TimeoutError:  # a subclass of OSError
-            return Refused(f"the job was not completed within {seconds:.0f}s")
+            return Refused(f"the job did not complete within {seconds:.0f}s")
         except (AttributeError, LookupError, TypeError, ValueError) as error:
-            return Refused(f"BullMQ does not understand the server's replies: {error}")
+            return Refused(f"BullMQ cannot parse the server's replies: {error}")
         except (RedisError, OSError, _WorkerError) as error:
             reply = error_line(error)
             if isinstance(error, NoPermissionError) or ErrorReply(reply).withheld:
-                return Unseen(f"this user may not run BullMQ's commands: {reply}")
+                return Unseen(f"this user is not allowed to run BullMQ's commands: {reply}")
             return Refused(reply)
 
 

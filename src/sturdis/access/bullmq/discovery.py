@@ -91,10 +91,11 @@ def existing(link: Link, queue: Queue) -> QueueSnapshot:
     if not snapshots:
         raise UsageError(
             "usage",
-            f"there is no queue {queue}",
-            why="none of its keys exists, or they are not those of a queue",
-            do=f"{_suggestion(link, queue)}`{sturdis()} queues` with the same options lists all; "
-            "name the prefix if it is not bull: PREFIX:QUEUE",
+            f"queue {queue} not found",
+            why="no BullMQ keys exist under that name",
+            do=f"{_suggestion(link, queue)}run `{sturdis()} queues` with the same options to "
+            "list all queues.\n"
+            "For a queue with a custom prefix, pass PREFIX:QUEUE as its name",
         )
     return snapshots[0]
 
@@ -105,4 +106,4 @@ def _suggestion(link: Link, queue: Queue) -> str:
     except RefusedError:
         return ""
     nearest = suggest.nearest(queue, (snapshot.queue for snapshot in snapshots))
-    return f"{suggest.question(nearest)} " if nearest else ""
+    return f"check the name ({suggest.question(nearest)}), or " if nearest else ""

@@ -13,8 +13,8 @@ from sturdis.access.bullmq.export_format import End, Header, QueuePart, Source, 
 from sturdis.access.local.files import sync_folder
 from sturdis.errors import OutputError
 
-OTHER_OUTPUT = "name another file with --output FILE"
-OTHER_TMPDIR = "set TMPDIR to a folder with free space, and run this again"
+OTHER_OUTPUT = "choose a different file with --output FILE"
+OTHER_TMPDIR = "set TMPDIR to a directory with free space, then run the command again"
 
 _WRITTEN_AT_ONCE = 1 << 16
 
@@ -47,7 +47,7 @@ def reported(path: Path, effect: str, advice: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        headline, why = f"{path} cannot be written, so {effect}", error.strerror or str(error)
+        headline, why = f"cannot write {path}, so {effect}", error.strerror or str(error)
         raise OutputError("output.file", headline, why=why, do=advice) from error
 
 
@@ -105,7 +105,9 @@ class ExportFile(AbstractContextManager["ExportFile"]):
 
     def _require_free(self) -> None:
         if os.path.lexists(self.path):
-            raise FileExistsError(errno.EEXIST, "it exists, and an export never overwrites a file")
+            raise FileExistsError(
+                errno.EEXIST, "the file already exists, and exports never overwrite files"
+            )
 
     def _reported(self) -> AbstractContextManager[None]:
         return reported(self.path, "nothing was exported", self._advice)

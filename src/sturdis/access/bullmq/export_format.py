@@ -231,7 +231,7 @@ def decode(content: bytes, name: str) -> Line:
     version = _decode(content, _Version)
     formats.require_known(name, version.format, WHOLE_FORMAT)
     if not isinstance(version.kind, str) or version.kind not in _KINDS:
-        raise BadLineError("its `kind` is unknown")
+        raise BadLineError("unknown `kind`")
     line: Line = _decode(content, _KINDS[version.kind] if version.kept is None else KeptLine)
     if cause := _defect(line):
         raise BadLineError(cause)
@@ -249,13 +249,13 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
             to_bytes(json.dumps(value, ensure_ascii=False))
             return msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
-        raise BadLineError(f"it is not a line of an export: {error}") from error
+        raise BadLineError(f"not a valid export record: {error}") from error
     except RecursionError as error:
-        raise BadLineError("its JSON is nested too deeply") from error
+        raise BadLineError("the JSON is nested too deeply") from error
     except UnicodeError as error:
-        raise BadLineError("it is not valid UTF-8") from error
+        raise BadLineError("invalid UTF-8") from error
     except ValueError as error:
-        raise BadLineError("it is not valid JSON") from error
+        raise BadLineError("invalid JSON") from error
 
 
 def _defect(line: Line) -> str:
@@ -274,44 +274,44 @@ def _defect(line: Line) -> str:
 
 def _fix_defect(fix: FixLine) -> str:
     if fix.action not in _DETAILS or len(fix.details) < _DETAILS[fix.action]:
-        return "its `action` is unknown, or lacks `details`"
+        return "unknown `action`, or missing `details`"
     if fix.action in ("collect", "fail", "release") and not fix.entries:
-        return "it lacks `entries`"
+        return "missing `entries`"
     for part, score in fix.entries:
         is_scored = part in (*SCORED, "repeat") and _SCORE.fullmatch(score)
         if not (is_scored or (part in ("wait", "paused", "active") and not score)):
-            return "an entry is not one of a state"
+            return "an entry does not belong to a job state"
     for key in fix.keys:
         size = len(key.values)
         fits = {"string": size == 1, "list": size, "set": size, "hash": size and size % 2 == 0}
         fits["zset"] = fits["hash"] and all(map(_SCORE.fullmatch, key.values[1::2]))
         if not fits.get(key.type) or to_bytes(key.suffix) in RESERVED:
-            return f"its key {key.suffix[:40]!r} cannot be written"
+            return f"cannot restore the key {key.suffix[:40]!r}"
     return ""
 
 
 def _job_defect(job: JobLine) -> str:
     if job.state not in LISTED and job.state not in SCORED and job.state != ORPHANED:
-        return "its `state` is unknown"
+        return "unknown `state`"
     if not job.id or to_bytes(job.id) in RESERVED:
-        return "its `id` cannot be that of a job"
+        return "`id` is not a valid job ID"
     if "timestamp" not in job.fields:
         return "the job has no `timestamp`"
     if job.state in SCORED and not _SCORE.fullmatch(job.place):
-        return "its `place` is not a number"
+        return "`place` is not a number"
     if job.format == WHOLE_FORMAT:
-        return "it lacks `major` or `reason`" if job.major is None or not job.reason else ""
-    return "it lacks `release`" if job.release is None else ""
+        return "missing `major` or `reason`" if job.major is None or not job.reason else ""
+    return "missing `release`" if job.release is None else ""
 
 
 def _parts_defect(job: JobLine) -> str:
     for name in (*layout.ENDED_CHILDREN, "deduplication", "expiries"):
         if len(getattr(job, name)) % 2:
-            return f"`{name}` has a name without a value"
+            return f"`{name}` contains a field without a value"
     if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):
-        return "a time in `unsuccessful` is not a number"
+        return "a timestamp in `unsuccessful` is not a number"
     if not all(re.fullmatch(r"[0-9]{1,14}", time) for time in job.expiries[1::2]):
-        return "a time in `expiries` is not a number"
+        return "a timestamp in `expiries` is not a number"
     if job.deduplication and not re.fullmatch(r"-1|[0-9]{1,14}", job.deduplication[1]):
         return "the expiry in `deduplication` is not a number"
     return ""
@@ -320,9 +320,9 @@ def _parts_defect(job: JobLine) -> str:
 def _key_defect(line: KeyLine) -> str:
     kind = layout.classify(to_bytes(line.key))
     if kind.role not in (Role.METRICS, Role.DEDUPLICATION):
-        return "its `key` is not one of metrics or deduplication"
+        return "`key` is not a metrics or deduplication key"
     size = len(line.values)
     is_valid = (
         size == 1 if kind.type == "string" else size and (kind.type == "list" or size % 2 == 0)
     )
-    return "" if is_valid else f"its `values` are not those of a {kind.type}"
+    return "" if is_valid else f"`values` is not valid for a {kind.type}"

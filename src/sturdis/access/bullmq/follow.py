@@ -196,9 +196,9 @@ class Follower(AbstractContextManager["Follower"]):
             elif reply is budget.NO_ROOM:
                 entries[group[0]] = reply
             elif "permissions to access" in reply.text:  # of this key, not of the command
-                self.unread[group[0]] = f"XREAD is refused: {reply.text}"
+                self.unread[group[0]] = f"the server rejected XREAD: {reply.text}"
             elif not reply.text.startswith("WRONGTYPE"):
-                raise RefusedError(f"XREAD is refused: {reply.text}")
+                raise RefusedError(f"the server rejected XREAD: {reply.text}")
         return entries | self._xread(link, one_by_one, cursors, limit) if one_by_one else entries
 
     def _read_in_pages(self, link: Link, queue: Queue, limit: int) -> Batch:
@@ -323,7 +323,7 @@ class Subscription:
         while isinstance(reply := self.link.receive(), tuple) and reply[0] == b"pmessage":
             self._early.append(reply)
         if isinstance(reply, ErrorReply):
-            raise RefusedError(f"PSUBSCRIBE is refused: {reply.text}")
+            raise RefusedError(f"the server rejected PSUBSCRIBE: {reply.text}")
         self._queues[pattern].append(queue)
 
     def receive(self) -> Iterator[tuple[Queue, Event]]:

@@ -66,9 +66,9 @@ def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mappi
             return
     raise TargetError(
         "target.refused",
-        f"the {state} jobs of {queue} cannot be read to the end",
-        why=f"their list changed too fast in each of {MOST_WALKS} attempts",
-        do="run the command again when fewer jobs are added and removed",
+        f"cannot read all {state} jobs in {queue}",
+        why=f"the list changed too quickly during all {MOST_WALKS} attempts",
+        do="run the command again when the queue is less busy",
     )
 
 

@@ -43,9 +43,9 @@ def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]
     if snapshot.major > NEWEST:
         raise UsageError(
             "usage",
-            f"{queue} is a queue of BullMQ {snapshot.release}, whose jobs Sturdis does not change",
-            why=f"this is known for Bull 3 and BullMQ 3 to {NEWEST}",
-            do="call the method of the same name in your application",
+            f"cannot change jobs in {queue}: BullMQ {snapshot.release} is not supported",
+            why=f"Sturdis supports Bull 3 and BullMQ 3 to {NEWEST}",
+            do="call the equivalent BullMQ method from your application instead",
         )
     if snapshot.is_of_bull:
         return snapshot, (BULL,)
@@ -79,8 +79,9 @@ def unknown_release(queue: Queue, why: str) -> UsageError:
     """Return the error for a queue whose BullMQ version is needed but unknown."""
     return UsageError(
         "usage",
-        f"it is not known which release of BullMQ works on {queue}",
-        why=f"neither its version nor its keys tell, and {why}",
-        do="add --release with the major release of your BullMQ; for a port, that of its scripts: "
-        "6 for the Python BullMQ 3 and for .NET",
+        f"cannot detect which BullMQ version {queue} uses",
+        why=f"the queue's keys do not identify the version, and {why}",
+        do="pass your major BullMQ version with --release.\n"
+        "For clients in other languages, pass the version of the Lua scripts they use (6 for "
+        "BullMQ 3 for Python, and for .NET)",
     )

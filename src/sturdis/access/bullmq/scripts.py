@@ -44,20 +44,20 @@ SCRIPTS: Mapping[Name, bytes] = {
 }
 
 REMEDIES = {
-    "BOTH": f"`{sturdis()} queues resume` joins them; then pause the queue again",
-    "BUSY": "wait until the script of another client has ended",
-    "CLUSTERDOWN": f"`{sturdis()} doctor` with the same target says which master is missing",
-    "LOADING": "wait until the server has read its data",
-    "MASTERDOWN": "name the master: this is a replica that has lost it",
-    "MISCONF": f"`{sturdis()} doctor` with the same target says why the server cannot write its "
-    "files",
-    "NOREPLICAS": f"`{sturdis()} doctor` with the same target says why too few replicas are "
-    "connected",
-    "OOM": f"`{sturdis()} queues clean` with the same target makes room; then run this again",
+    "BOTH": f"run `{sturdis()} queues resume` to merge the two lists, then pause the queue again",
+    "BUSY": "wait for the other client's script to finish, then try again",
+    "CLUSTERDOWN": f"run `{sturdis()} doctor` on the same server to find the missing master",
+    "LOADING": "wait until the server has loaded its data, then try again",
+    "MASTERDOWN": "connect to the master. This server is a replica that has lost its master",
+    "MISCONF": f"run `{sturdis()} doctor` on the same server to find out why it cannot write to "
+    "disk",
+    "NOREPLICAS": f"run `{sturdis()} doctor` on the same server to find out why too few replicas "
+    "are connected",
+    "OOM": f"free memory with `{sturdis()} queues clean` on the same server, then try again",
     "PAUSED": "resume the queue first",
-    "READONLY": "name the master: this is a replica, and INFO replication says of which",
-    "TRYAGAIN": "run this again when the queue's slot has moved to its new master",
-    "WRONGTYPE": "TYPE shows which of the queue's keys another program has written",
+    "READONLY": "connect to the master instead of this replica. INFO replication shows its address",
+    "TRYAGAIN": "try again after the queue's hash slot has moved to its new master",
+    "WRONGTYPE": "run TYPE on the queue's keys to find the key that another program overwrote",
 }
 """What to do about an error reply, by its first word."""
 
@@ -113,9 +113,10 @@ def run_cases(
 def _without_hash_tag(queue: Queue) -> TargetError:
     return TargetError(
         "target.cluster",
-        f"{queue} cannot be changed in a Redis Cluster",
-        why="its name has no hash tag, so its keys are spread over the masters",
-        do="name a server that is not a cluster; in one, BullMQ needs names such as {mails}",
+        f"cannot change {queue} in a Redis Cluster",
+        why="the queue name has no hash tag, so its keys are spread across the masters",
+        do="connect to a standalone server. In a Redis Cluster, BullMQ requires a hash tag, "
+        "such as {mails}",
     )
 
 
@@ -143,12 +144,12 @@ def allowed(link: Link, what: str) -> Iterator[None]:
         raise TargetError(
             "target.no_room",
             str(error),
-            why="a reply counts against maxmemory, so it could evict jobs or make writes fail; "
-            "the server or its provider may also limit the size of replies",
-            do="raise maxmemory until the free memory is three times the size of that key, which "
-            "MEMORY USAGE shows. Raise maxmemory-clients too, if it is set.\n"
-            "If the server has completed jobs that need not be saved, this frees memory: "
-            f"`{sturdis()} queues clean --no-export` with the same target",
+            why="replies count toward maxmemory, so a large reply could evict jobs or make "
+            "writes fail. The server or your provider may also limit the reply size",
+            do="increase maxmemory until the free memory is three times the size of the key "
+            "(see MEMORY USAGE). Also increase maxmemory-clients, if it is set.\n"
+            "If you do not need to save completed jobs, you can free memory by running "
+            f"`{sturdis()} queues clean --no-export` on the same server",
         ) from error
     except RefusedError as error:
         why = str(error)
@@ -169,15 +170,14 @@ def remedy(error: str, user: str, keys: str = "") -> str:
         if not rights:  # the server itself names a command, or none
             named = re.findall(r"'([a-z|]+)' command", error)
             if not named:
-                return f"name a user who may read and write the queue's keys{keys}"
+                return f"log in as a user with read and write access to the queue's keys{keys}"
             # Keys are not added on a guess: a user with `~*` is refused any further pattern.
             rights = " ".join(f"+{name}" for name in named)
         return (
-            "log in as a user who has these rights, such as your application's, or let an "
-            f"administrator allow it: ACL SETUSER {user} {rights}"
+            "log in as a user with these permissions, such as your application's user, or ask an "
+            "administrator to grant them:\n"
+            f"  ACL SETUSER {user} {rights}"
         )
     words = {*re.findall(r"[A-Z]+", error.replace("Out of memory", "OOM"))}  # of Dragonfly
     remedies = (remedy for word, remedy in REMEDIES.items() if word in words)
-    return next(
-        remedies, f"`{sturdis()} doctor` with the same target says whether the server is healthy"
-    )
+    return next(remedies, f"run `{sturdis()} doctor` on the same server to check its health")

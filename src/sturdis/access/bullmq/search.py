@@ -262,7 +262,7 @@ class _Scan:
             case (bytes() as cursor, batch):
                 pass
             case unexpected:  # Treating it as the end would claim a complete search.
-                raise RefusedError(f"SCAN is answered by {text(unexpected)[:40]!r}")
+                raise RefusedError(f"unexpected reply to SCAN: {text(unexpected)[:40]!r}")
         keys = strings(batch)
         named = (bullmq.named_by(key, self.db, any_bytes=self.any_bytes) for key in keys)
         self.names.update(filter(None, named))
@@ -286,7 +286,7 @@ class _NodeSearch:
         keyspace = info(link, "keyspace")
         self._round_trip = time.monotonic() - began
         if isinstance(keyspace, Unseen) and not own_db_only:
-            self.failures.append(f"other databases are not known: {keyspace.reason}")
+            self.failures.append(f"cannot list the other databases: {keyspace.reason}")
         sizes = {} if isinstance(keyspace, Unseen) else database_sizes(keyspace)
         self.scans = {link.db: _Scan(None, max(1, sizes.pop(link.db, 0)), any_bytes)}
         if not own_db_only:
@@ -366,7 +366,7 @@ def _in_database(db: int | None, own_db: int, commands: list[Command]) -> list[C
 def _refusals(commands: Sequence[Command], replies: Sequence[Reply]) -> Iterator[str]:
     for command, reply in zip(commands, replies, strict=True):
         if isinstance(reply, ErrorReply):
-            yield f"{command[0]!s} is refused: {reply.text}"
+            yield f"the server rejected {command[0]!s}: {reply.text}"
 
 
 def search_names(

@@ -27,7 +27,7 @@ def spill(schema: str, *, is_shared: bool = False) -> Iterator[sqlite3.Connectio
     except sqlite3.OperationalError as error:
         raise OutputError(
             "output.file",
-            "the temporary file for job ids cannot be written",
+            "cannot write the temporary file for job IDs",
             why=str(error),
-            do="set TMPDIR to a folder with free space, and run this again",
+            do="set TMPDIR to a directory with free space, then run the command again",
         ) from error

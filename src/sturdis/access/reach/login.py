@@ -117,10 +117,10 @@ def _eviction_order_warning(link: Link, info: Mapping[str, str]) -> str:
     if not eviction.is_imminent(info):
         return ""
     if not eviction.may_have_no_touch(info):
-        return eviction.warning(info, "it needs Redis 7.2 or later")
+        return eviction.warning(info, "it requires Redis 7.2 or later")
     reply = link.call(*eviction.NO_TOUCH)
     if not isinstance(reply, ErrorReply):
         return ""
     if reply.forbidden:
-        return eviction.warning(info, "this user lacks the permission +client|no-touch")
-    return eviction.warning(info, "the server refuses it")
+        return eviction.warning(info, "this user does not have the +client|no-touch permission")
+    return eviction.warning(info, "the server rejects that command")

@@ -103,5 +103,5 @@ class ReachedPod:
             error.code,
             error.what.replace(str(socket), str(self)),
             why=error.why,
-            do=f"{logs}    shows its last messages",
+            do=f"check the pod's log:\n  {logs}",
         )

@@ -77,7 +77,7 @@ class Reached:
         elif self.kind == "sentinel itself":
             detail = ", a sentinel"
         elif self.kind == "cluster":
-            detail = ", a node of a Redis Cluster"
+            detail = ", a Redis Cluster node"
         return f"{self.name}{detail} (from {self.origin})"
 
     def link(
@@ -105,9 +105,9 @@ class Reached:
         if self.kind == "replica":
             raise TargetError(
                 "target.replica",
-                f"{self.name} is a replica, and `{verb}` needs the master",
-                why=f"it replicates {self.replica_of or 'another server'}",
-                do="name the master, or one of its sentinels",
+                f"{self.name} is a replica, but `{verb}` requires the master",
+                why=f"it replicates from {self.replica_of or 'another server'}",
+                do="pass the address of the master, or of one of its sentinels",
             )
 
     def require_one_server(self, verb: str, instead: str) -> None:
@@ -119,7 +119,8 @@ class Reached:
         if self.kind == "cluster":
             raise TargetError(
                 "target.cluster",
-                f"{self.name} is a node of a Redis Cluster, which `{verb}` cannot cover",
-                why=f"each master has only a part of the keys, and `{verb}` works on one server",
+                f"`{verb}` does not support Redis Cluster, and {self.name} is a cluster node",
+                why=f"each master holds only part of the keys, and `{verb}` works on a single "
+                "server",
                 do=instead,
             )

@@ -38,8 +38,8 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
     with Link(sentinel, life_seconds=client.LINK_SECONDS) as link:
         listed = client.allowed(
             link.call("SENTINEL", "MASTERS"),
-            f"the sentinel {name} refuses to name its masters",
-            "name the master itself, or allow this user +sentinel|masters",
+            f"sentinel {name} refused to list its masters",
+            "connect to the master directly, or grant this user the +sentinel|masters permission",
         )
         master = _choose(name, _entries(listed), found.master_name)
         master = sentinels.ask_master(link.call, master["name"]) or master
@@ -105,14 +105,18 @@ def _choose(sentinel: str, masters: Sequence[Fields], wanted: str | None) -> Fie
         return matching[0]
     names = sorted(master["name"] for master in masters)
     if not names:
-        what, do = "watches no master", "name the server itself"
+        what, do = "does not monitor any master", "connect to the Redis server directly"
     else:
-        what = "watches several masters" if wanted is None else f"has no master named {wanted}"
-        do = "add --master-name NAME, with the name that your application uses"
+        what = (
+            "monitors several masters"
+            if wanted is None
+            else f"does not monitor a master named {wanted}"
+        )
+        do = "pass --master-name with the name that your application uses"
     raise TargetError(
         "target.sentinel",
         f"{sentinel} is a Sentinel that {what}",
-        why=f"SENTINEL MASTERS lists {', '.join(names) or 'none'}",
+        why=f"SENTINEL MASTERS returned {', '.join(names) or 'no masters'}",
         do=do,
     )
 
@@ -135,13 +139,17 @@ def _is_watched(identity: Identity, sentinel_ids: Collection[str]) -> bool:
 
 
 def _master_away(sentinel: str, master: Fields, error: TargetError) -> TargetError:
-    do = "try again, as it may just have stopped; or run this where that address can be reached"
+    do = (
+        "try again, in case the master has just stopped. Otherwise, run the command from a "
+        "machine that can reach that address"
+    )
     if "down" in master.get("flags", ""):
-        do = "try again when the failover has ended"
+        do = "try again after the failover has finished"
     return TargetError(
         error.code,
-        f"{error.what}, the master that the sentinel {sentinel} names",
-        why=f"{error.why}; the sentinel's flags for it are {master.get('flags', 'unknown')}",
+        f"{error.what} (the master reported by sentinel {sentinel})",
+        why=f"{error.why}. The sentinel reports these flags for it: "
+        f"{master.get('flags', 'unknown')}",
         do=do,
     )
 
@@ -149,7 +157,9 @@ def _master_away(sentinel: str, master: Fields, error: TargetError) -> TargetErr
 def _other_server(sentinel: str, identity: Identity) -> TargetError:
     return TargetError(
         "target.sentinel",
-        f"{identity.address.without_login()} is not the master that {sentinel} watches",
-        why="the sentinel names this address, but knows its master by another run ID",
-        do="if you reach the sentinel through a tunnel or a mapped port, name the master itself",
+        f"{identity.address.without_login()} is not the master that {sentinel} monitors",
+        why="the sentinel reports this address, but the server that answers there has a "
+        "different run ID",
+        do="if you reach the sentinel through a tunnel or a mapped port, connect to the master "
+        "directly",
     )

@@ -28,11 +28,11 @@ class Shortfall(NamedTuple):
     @property
     def why(self) -> str:
         """The sizes, and what would happen."""
-        effect = "refuse writes" if self.policy == "noeviction" else "evict keys"
+        effect = "reject writes" if self.policy == "noeviction" else "evict keys"
         return (
-            f"Redis would keep a replication backlog of {human_bytes(self.backlog)} "
-            f"(repl-backlog-size) and has {human_bytes(max(0, self.free))} free, "
-            f"so it could {effect}"
+            f"Redis would allocate a replication backlog of {human_bytes(self.backlog)} "
+            f"(repl-backlog-size) but has only {human_bytes(max(0, self.free))} free, so it could "
+            f"{effect}"
         )
 
     @property

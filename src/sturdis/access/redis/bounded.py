@@ -57,7 +57,7 @@ class BoundedSocket:
             count = self._receive_until(self._end, buffer)
         self._received += count
         if self._received > self._longest:
-            raise UnboundedReplyError(f"its reply is longer than {self._longest >> 20} MiB")
+            raise UnboundedReplyError(f"the reply is larger than {self._longest >> 20} MiB")
         return count
 
     def _receive_until(self, end: float, buffer: bytearray) -> int:
@@ -68,7 +68,7 @@ class BoundedSocket:
         try:
             return self.inner.recv_into(buffer)
         except TimeoutError as error:
-            why = "its reply began and did not end"
+            why = "the server sent an incomplete reply"
             raise UnboundedReplyError(why) from error
         finally:
             with suppress(OSError):  # another thread may have closed it

@@ -43,9 +43,10 @@ def sentinel(address: Address, commands: Commands) -> TargetError:
     """Return the error that a Sentinel answers at the address."""
     return TargetError(
         "target.sentinel",
-        f"{address} is a Sentinel, not a server with data",
-        why="INFO reports the mode sentinel",
-        do=f"{commands.redis('sentinel', 'masters')}    shows the ip and port to verify instead",
+        f"{address} is a Sentinel, not a data server",
+        why="INFO reports that it runs in sentinel mode",
+        do="look up the master's IP address and port, and use that address instead:\n"
+        f"  {commands.redis('sentinel', 'masters')}",
     )
 
 
@@ -143,7 +144,7 @@ class Link(AbstractContextManager["Link"]):
             opened.settimeout(self._reply_seconds or REPLY_SECONDS)
             self._log_in()
             if not isinstance(reply := self.call("PING"), ErrorReply) and reply != b"PONG":
-                raise not_heard(self._address, f"its reply to PING is {text(reply)[:40]!r}")
+                raise not_heard(self._address, f"unexpected reply to PING: {text(reply)[:40]!r}")
             self.call(*SET_NAME)
             opened.settimeout(self._reply_seconds)
         except SturdisError:
@@ -252,7 +253,7 @@ class Link(AbstractContextManager["Link"]):
         if mode is not None and mode != self._session["NO-TOUCH"]:
             reply = self.call(*mode)
             if mode == eviction.TOUCH:
-                allowed(reply, "CLIENT NO-TOUCH cannot be turned off", "run the command again")
+                allowed(reply, "cannot turn off CLIENT NO-TOUCH", "run the command again")
 
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
         """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
@@ -271,7 +272,7 @@ class Link(AbstractContextManager["Link"]):
             self._opened.begin_reply()
             while self._unread > 0:
                 if not (count := self._opened.recv_into(self._buffer)):
-                    raise ConnectionError("the server closed it")
+                    raise ConnectionError("the server closed the connection")
                 self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]
                 replies += iter(self._reader.gets, INCOMPLETE)
                 if self._unread != len(commands) - len(replies):
@@ -335,7 +336,7 @@ class Link(AbstractContextManager["Link"]):
         while (reply := self._reader.gets()) is INCOMPLETE:
             count = self._opened.recv_into(self._buffer)
             if not count:
-                raise ConnectionError("the server closed it")
+                raise ConnectionError("the server closed the connection")
             self._reader.feed(self._buffer, 0, count)  # type: ignore[arg-type]  # takes any buffer
         self._answered = True
         self._unread -= 1
@@ -353,7 +354,7 @@ class Link(AbstractContextManager["Link"]):
     @property
     def _opened(self) -> BoundedSocket:
         if self._socket is None:
-            raise ConnectionError("it was closed")
+            raise ConnectionError("the connection was closed")
         return self._socket
 
     def _cut(self) -> None:
@@ -377,18 +378,18 @@ class Link(AbstractContextManager["Link"]):
 
     def _broken(self, error: Exception) -> TargetError:
         if self._overdue:
-            why = f"its replies did not arrive within {self._life_seconds:.0f}s"
+            why = f"the replies did not arrive within {self._life_seconds:.0f}s"
         elif isinstance(error, UnboundedReplyError):
             why = str(error)
         elif isinstance(error, MemoryError):  # hiredis allocates an array on reading its length
-            why = "there is no memory for what it announces to send"
+            why = "the reply is too large to fit in memory"
         elif isinstance(error, TimeoutError):
-            why = "no reply in time"
+            why = "timed out waiting for a reply"
         elif isinstance(error, hiredis.ProtocolError):
             expects_tls = None if self._answered else tls.expected(self._address)
             if expects_tls:
                 return expects_tls
-            why = "it does not speak the Redis protocol"
+            why = "the server does not speak the Redis protocol"
         else:
             why = getattr(error, "strerror", None) or str(error)
             lost = connection_lost if self._answered else connection_closed
@@ -472,7 +473,7 @@ class NoRoomError(RefusedError):
 
     def __init__(self, command: Command) -> None:
         subject = "CLIENT LIST" if command[0] == "CLIENT" else printable(_key_of(command))
-        super().__init__(f"{subject} was not read: {budget.NO_ROOM.text}")
+        super().__init__(f"cannot read {subject}: {budget.NO_ROOM.text}")
 
 
 Connection = budget.Connection
@@ -518,7 +519,7 @@ def checked(command: Command, reply: Reply) -> Reply:
     if isinstance(reply, ErrorReply) and not _is_foreign(command, reply):
         if reply is budget.NO_ROOM:
             raise NoRoomError(command)
-        raise RefusedError(f"{command[0]!s} is refused: {reply.text}")
+        raise RefusedError(f"the server rejected {command[0]!s}: {reply.text}")
     return reply
 
 
@@ -551,7 +552,7 @@ def info(connection: Link, *section: str) -> Mapping[str, str] | Unseen:
     """Return the fields of INFO, or of a section of it."""
     reply = connection.call("INFO", *section)
     if isinstance(reply, ErrorReply):
-        return Unseen(f"INFO is refused: {reply.text}")
+        return Unseen(f"the server rejected INFO: {reply.text}")
     return infos.parse(text(reply))
 
 
@@ -581,7 +582,7 @@ def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator
                 "target.refused",
                 "the server refused to list its keys",
                 why=step.text,
-                do="allow the user to run SCAN, and to read the queues' keys",
+                do="grant this user permission to run SCAN and to read the queues' keys",
             )
         cursor, keys = step if isinstance(step, tuple) else (b"0", ())
         yield [key for key in keys if isinstance(key, bytes)]

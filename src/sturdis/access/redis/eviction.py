@@ -71,7 +71,7 @@ def warning(info: Mapping[str, str], reason: str) -> str:
     policy = info["maxmemory_policy"]
     at_risk = "waiting jobs" if policy.startswith("allkeys") else "the locks of running jobs"
     return (
-        f"Redis uses {used} of {limit}, and evicts keys when it is full ({policy}).\n"
+        f"Redis is using {used} of {limit}, and evicts keys when it is full ({policy}).\n"
         f"Keys that this command reads count as recently used, so Redis may evict {at_risk} "
         "before older keys.\n"
         f"CLIENT NO-TOUCH would prevent that, but {reason}.\n"

@@ -61,12 +61,12 @@ def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRi
             "target.nearly_full",
             f"Redis is nearly full, and this command could make it evict {at_risk}",
             why=f"{why}. Its maxmemory-policy is {policy}",
-            do=f"{fix}. To accept the risk instead, set {ALLOW_EVICTION_VARIABLE}=1",
+            do=f"{fix}.\nTo accept the risk instead, set {ALLOW_EVICTION_VARIABLE}=1",
         )
     if missing < FEW_HISTOGRAMS and refusal is None:
         return EvictionRisk()
 
-    effect = "evict keys, which may be jobs" if _can_evict(info) else "refuse writes"
+    effect = "evict keys, including jobs" if _can_evict(info) else "reject writes"
     warning = f"{why}.\nThat could make it {effect}.\nTo be safe, press Ctrl-C. Then {fix}."
     return EvictionRisk(warning, refusal)
 

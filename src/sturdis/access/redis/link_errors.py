@@ -20,15 +20,15 @@ CONNECT_SECONDS = 3.0
 def unreachable(address: Address, error: OSError) -> TargetError:
     """Return the error that there is no connection."""
     if isinstance(error, TimeoutError):
-        reason = f"no connection within {CONNECT_SECONDS:.0f}s"
+        reason = f"the connection timed out after {CONNECT_SECONDS:.0f}s"
     else:
         reason = error.strerror or str(error)
-    place = "the socket's path and permissions" if address.path else "host and port"
+    place = "the socket's path and permissions" if address.path else "the host and port"
     return TargetError(
         "target.unreachable",
-        f"nothing accepts connections at {address}",
+        f"cannot connect to {address}",
         why=reason,
-        do=f"check {place}; `{sturdis()} up` starts a server on this machine",
+        do=f"check {place}, and make sure that the server is running",
     )
 
 
@@ -37,19 +37,20 @@ def login_refused(address: Address, reply: ErrorReply) -> AccessError:
     user = "unix://USER@/PATH" if address.path else "redis://USER@HOST:PORT"
     return AccessError(
         "access.denied",
-        f"{address} refuses the login",
+        f"authentication failed for {address}",
         why=reply.text + _password_hint(address.password or ""),
-        do=f"set the password with REDISCLI_AUTH or --password-file FILE, and the user in {user}",
+        do="pass the password in REDISCLI_AUTH or with --password-file FILE.\n"
+        f"If you use an ACL user, add it to the URL: {user}",
     )
 
 
 def _password_hint(password: str) -> str:
     """Return a hint if the password has white space or quotes around it; otherwise ""."""
     if password != password.strip():
-        end = "ends" if password[-1].isspace() else "begins"
-        return f"\nthe password {end} with white space, which is sent as part of it"
+        end = "ends" if password[-1].isspace() else "starts"
+        return f"\nThe password {end} with whitespace, which is sent as part of the password."
     if password[1:] and password[0] == password[-1] and password[0] in "'\"":
-        return "\nthe password is in quotes, which are sent as part of it"
+        return "\nThe password is wrapped in quotes, which are sent as part of the password."
     return ""
 
 
@@ -57,12 +58,12 @@ def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
     """Return the error that the server accepted the connection, but refused its first commands."""
     return TargetError(
         "target.refused",
-        f"{address} refused to open the connection",
+        f"{address} rejected the connection setup",
         why=reply.text,
-        do=f"a script blocks the server: `{sturdis()} doctor` with the address without its "
-        "database says how to end it"
+        do=f"stop the script that is blocking the server. For instructions, run `{sturdis()} "
+        "doctor` with the same URL, but without the database number"
         if reply.text.startswith("BUSY")
-        else "check the number of the database, and the user's ACL",
+        else "check the database number and the user's ACL permissions",
     )
 
 
@@ -70,7 +71,7 @@ def quota_used_up(address: Address, reply: ErrorReply) -> TargetError:
     """Return the error that the provider refuses commands until its quota renews."""
     return TargetError(
         "target.quota",
-        f"{address} refuses commands: the plan's quota is used up",
+        f"{address} is rejecting commands: your plan's quota is used up",
         why=reply.text,
         do=providers.RAISE_QUOTA,
     )
@@ -80,10 +81,11 @@ def not_heard(address: Address, why: str) -> TargetError:
     """Return the error that something listens at the address, but does not answer as Redis."""
     return TargetError(
         "target.silent",
-        f"{address} accepts connections but does not answer as Redis",
+        f"{address} accepts connections but does not respond like a Redis server",
         why=why,
-        do="check that it is the port of a Redis, and that the server is not suspended. A slow "
-        "command or CLIENT PAUSE ALL ends by itself: wait, since a restart may lose jobs",
+        do="check that this is a Redis port, and that the server is not suspended.\n"
+        "If a slow command or CLIENT PAUSE ALL is blocking the server, wait for it to "
+        "finish. A restart can lose jobs",
     )
 
 
@@ -92,24 +94,26 @@ def connection_lost(address: Address, why: str) -> TargetError:
     if why.startswith(TOO_MANY):
         return TargetError(
             "target.lost",
-            f"{address} accepts no more connections: maxclients is reached",
+            f"{address} has reached its connection limit (maxclients)",
             why=why,
-            do="restart the application with the most connections, not the server; then "
-            f"`{sturdis()} doctor` shows who holds the rest",
+            do="restart the application with the most connections, not the server.\n"
+            f"Then run `{sturdis()} doctor` to see which clients hold the remaining "
+            "connections",
         )
     if why.startswith(PROTECTED):
         return TargetError(
             "target.lost",
-            f"{address} refuses clients from other machines",
-            why="DENIED: it runs in protected mode, since it has no password",
-            do="set one from the server's own machine or container: `redis-cli config set "
-            "requirepass PASSWORD`, and in its configuration. Every client then needs it",
+            f"{address} does not accept clients from other machines",
+            why="DENIED: the server runs in protected mode because it has no password",
+            do="set a password, and add it to the server's config file and to every client. Run "
+            "this on the server's machine or in its container:\n"
+            "  redis-cli config set requirepass PASSWORD",
         )
     return TargetError(
         "target.lost",
-        f"the connection to {address} broke",
+        f"lost the connection to {address}",
         why=why,
-        do=f"try again; `{sturdis()} verify` shows whether the server is healthy",
+        do=f"try again. If the error persists, check the server with `{sturdis()} verify`",
     )
 
 

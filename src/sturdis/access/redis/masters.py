@@ -84,9 +84,10 @@ class Masters(AbstractContextManager["Masters"]):
         if name not in self.links:
             raise TargetError(
                 "target.unreachable",
-                f"{queue} is on a master of the cluster that cannot be used",
+                f"{queue} is stored on a cluster master that is unavailable",
                 why=self.failure_of(queue),
-                do="run this where the addresses that CLUSTER NODES lists can be reached",
+                do="run the command from a machine that can reach the addresses listed by "
+                "CLUSTER NODES",
             )
         return self.links[name]
 
@@ -155,7 +156,7 @@ class Masters(AbstractContextManager["Masters"]):
         for node in self._slots.masters if self._slots else ():
             address = address_of(entry_address, node)
             if why := unreached.pop(str(address.without_login()), ""):
-                self.failures[node.address] = f"master {node.address} cannot be reached ({why})"
+                self.failures[node.address] = f"cannot reach master {node.address} ({why})"
             elif address == entry_address or address not in reached:
                 self.links[node.address] = self.entry
             else:
@@ -180,4 +181,4 @@ def _is_in_cluster(link: Link) -> bool:
 def _describe(name: str, error: AccessError | RefusedError | TargetError) -> str:
     if isinstance(error, RefusedError):
         return f"master {name}: {error}"
-    return f"master {name} cannot be reached ({error.why})"
+    return f"cannot reach master {name} ({error.why})"

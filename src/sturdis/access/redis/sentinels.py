@@ -156,7 +156,7 @@ def _replica(listed: Reply) -> ReplicaView:
     flags = replica.get("flags", "").split(",")
     problems = {
         "it is down": "s_down" in flags or "disconnected" in flags,
-        "it says that it is master": replica.get("role-reported") == "master",
+        "it reports itself as a master": replica.get("role-reported") == "master",
         "its link to the master is down": replica.get("master-link-status") != "ok",
         "its replica-priority is 0": replica.get("slave-priority") == "0",
     }

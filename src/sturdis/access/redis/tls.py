@@ -48,19 +48,20 @@ def wrap(plain: socket.socket, context: ssl.SSLContext, address: Address) -> ssl
 
 
 def _no_pass_phrase() -> bytes:
-    raise OSError("the key is protected by a pass phrase")
+    raise OSError("the private key is protected by a passphrase")
 
 
 def _unusable(option: str, path: str, error: OSError) -> UsageError:
     if isinstance(error, ssl.SSLError):
-        why = f"not a PEM certificate with its key: {error.reason or error}"
+        why = f"expected a PEM certificate and its key: {error.reason or error}"
     else:
         why = error.strerror or str(error)
     return UsageError(
         "usage.tls",
-        f"the file {path!r} of {option} cannot be used",
+        f"cannot use the {option} file {path!r}",
         why=why,
-        do="--tls-ca CA.pem --tls-cert CERT.pem --tls-key KEY.pem, with a key without pass phrase",
+        do="pass PEM files to --tls-ca, --tls-cert and --tls-key. The private key must not have "
+        "a passphrase",
     )
 
 
@@ -74,9 +75,9 @@ def refusal(address: Address, error: BaseException | None) -> TargetError:
         return _other_scheme(address, "does not use TLS", "redis://")
     return TargetError(
         "target.tls",
-        f"no TLS connection to {address}",
-        why=f"it does not answer as TLS: {getattr(error, 'reason', None) or error}",
-        do="check that this is the port for TLS",
+        f"cannot establish a TLS connection to {address}",
+        why=f"the TLS handshake failed: {getattr(error, 'reason', None) or error}",
+        do="check that this is the server's TLS port",
     )
 
 
@@ -85,17 +86,21 @@ OTHER_NAME, SELF_SIGNED = (62, 64), (18, 19)
 
 
 def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> TargetError:
-    do = "use the host's name in the certificate, and name its authority with --tls-ca FILE"
+    do = (
+        "connect with the hostname in the certificate, and pass its CA certificate with --tls-ca "
+        "FILE"
+    )
     if error.verify_code in OTHER_NAME:
-        do = "add --tls-server-name NAME, with a name that the certificate has"
+        do = "pass --tls-server-name with a hostname that is listed in the certificate"
     elif error.verify_code in SELF_SIGNED:
         do = (
-            "name the certificate or its authority with --tls-ca FILE. If it keeps changing, as "
-            "on Heroku, --tls-insecure skips the verification"
+            "pass the certificate or its CA with --tls-ca FILE.\n"
+            "If the certificate changes regularly, as on Heroku, use --tls-insecure to skip "
+            "verification"
         )
     return TargetError(
         "target.tls",
-        f"the certificate of {address} is not trusted",
+        f"the TLS certificate of {address} is not trusted",
         why=error.verify_message,
         do=do,
     )
@@ -104,12 +109,17 @@ def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> Target
 def refused_certificate(address: Address, why: str) -> TargetError:
     """Return the error that the server disconnected when it checked the client's certificate."""
     cert = address.tls.cert if address.tls else None
-    sent = f"the client sent {cert}" if cert else "the client sent none, and may need one"
+    sent = (
+        f"The client certificate was {cert}"
+        if cert
+        else "No client certificate was sent, and the server may require one"
+    )
     return TargetError(
         "target.tls",
-        f"{address} closed the connection when it checked the client's certificate",
-        why=f"{why}; {sent}",
-        do="--tls-cert FILE --tls-key FILE, signed by an authority that the server trusts",
+        f"{address} closed the connection while checking the client certificate",
+        why=f"{why}. {sent}",
+        do="pass a client certificate with --tls-cert FILE and --tls-key FILE. It must be "
+        "signed by a CA that the server trusts",
     )
 
 
@@ -124,8 +134,8 @@ def _other_scheme(address: Address, what: str, scheme: str) -> TargetError:
     return TargetError(
         "target.tls",
         f"{address} {what}",
-        why="the server's first reply shows it",
-        do=f"use {scheme} instead",
+        why="the server's first reply does not match the URL's scheme",
+        do=f"start the URL with {scheme} instead",
     )
 
 

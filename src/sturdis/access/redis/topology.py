@@ -34,7 +34,7 @@ def find_masters(named: Address) -> Topology:
     with Link(named, life_seconds=client.LINK_SECONDS) as link:
         listed = link.call("CLUSTER", "NODES")
     if isinstance(listed, ErrorReply):
-        why = f"CLUSTER NODES is refused: {listed.text}"
+        why = f"the server rejected CLUSTER NODES: {listed.text}"
         return Topology((named,), {"the other masters": why}, None)
     nodes = slots.parse(text(listed))
     masters = sorted(nodes.masters, key=lambda node: node.slots[0].start)
@@ -42,7 +42,7 @@ def find_masters(named: Address) -> Topology:
         attempts = list(pool.map(lambda node: _try(named, node), masters))
     unreached = {str(address.without_login()): why for address, why in attempts if why}
     if missing := SLOTS - sum(len(part) for node in masters for part in node.slots):
-        unreached[f"{missing:,} slots"] = "no master serves them"
+        unreached[f"{missing:,} slots"] = "not assigned to any master"
     return Topology(tuple(address for address, why in attempts if not why), unreached, nodes)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -18,15 +19,17 @@ from sturdis.errors import TargetError
     type=click.IntRange(0, 65535),
     default=0,
     metavar="PORT",
-    help="Port to listen on, on loopback (default: a free one).",
+    help="Port to listen on, on localhost only (default: a free port).",
 )
-@click.option("--write", "writes", is_flag=True, help="Let the page change jobs and queues.")
+@click.option(
+    "--write", "writes", is_flag=True, help="Allow changing jobs and queues from the dashboard."
+)
 @click.option(
     "--modules",
     type=click.Path(path_type=Path),
     default=".",
     metavar="DIR",
-    help="Use the packages in its node_modules (default: this folder).",
+    help="Load bull-board from DIR/node_modules (default: the current directory).",
 )
 @place_options
 @json_option
@@ -34,9 +37,10 @@ from sturdis.errors import TargetError
 def board(
     output: Output, port: int, writes: bool, modules: Path, target: str | None, place: Place
 ) -> None:
-    """Serve bull-board, a page for the browser, until Ctrl-C.
+    """Browse queues and jobs in the bull-board web UI.
 
-    It only reads unless --write is given. Anyone with the URL can see all jobs.
+    Runs bull-board on this machine until you press Ctrl-C. The dashboard is read-only unless you
+    pass --write. Anyone who has its URL can see all jobs.
     """
     from sturdis.access.reach import failover
     from sturdis.queues import board as serving
@@ -46,9 +50,10 @@ def board(
         if server.unreached:
             raise TargetError(
                 "target.cluster",
-                f"the page cannot show all queues of the Redis Cluster at {server.name}",
+                f"bull-board cannot show all queues of the Redis Cluster at {server.name}",
                 why="; ".join(f"{part}: {why}" for part, why in server.unreached.items()),
-                do=f"{server.commands.sturdis('queues')}    shows those of the other masters",
+                do="list the queues on the reachable masters instead:\n"
+                f"  {server.commands.sturdis('queues')}",
             )
         group = server.sentinels if server.kind == "sentinel" else None
         page = serving.Board(
@@ -61,6 +66,11 @@ def board(
             nodes=server.masters if server.kind == "cluster" else (),
         )
         with page, contextlib.suppress(KeyboardInterrupt):
-            text = f"{page.url}    shows the queues of {server.name}; Ctrl-C ends it"
+            text = screen.lines(
+                screen.suggestion(
+                    f"Open this URL to browse the queues on {server.name}:", page.url
+                ),
+                "Press Ctrl-C to stop.",
+            )
             output.answer({"url": page.url, "target": server.name}, text)
             page.wait()

@@ -1,7 +1,6 @@
 """`sturdis queues clean`, and the confirmation, export and log that all job changes share."""
 
 import functools
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,24 +10,27 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.queues.coverage import changing_status, search_progress
+from sturdis.cli.queues.coverage import changing_status, gap_list, search_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import AGE, Command, dry_run_option, json_option, yes_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import is_terminal
-from sturdis.former.screens import LiveLine
 from sturdis.model.commands import Commands
-from sturdis.text.units import human_bytes, printable
+from sturdis.text.units import counted, human_bytes, printable
 
 if TYPE_CHECKING:
     from sturdis.access.redis.client import Link
     from sturdis.model.bullmq.queues import Queue
-    from sturdis.queues.clean import Cleaned, CleanPlan, Part
+    from sturdis.queues.clean import Cleaned, CleanPlan, Part, Retention
 
 SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
+
+DRY_RUN = "Dry run: nothing was changed."
+
+_DELETING = "Deleting jobs (Ctrl-C stops safely)"
 
 
 @dataclass(frozen=True)
@@ -70,10 +72,16 @@ def change_options(command: Command, *, deletes: bool = True) -> Command:
             "--export",
             type=click.Path(path_type=Path),
             metavar="FILE",
-            help="Save the jobs in this new file first (default: one in this folder).",
+            help="Save the jobs to this new file before changing them (default: a timestamped "
+            "file in the current directory).",
             hidden=not deletes,
         ),
-        click.option("--no-export", is_flag=True, help="Do not save the jobs.", hidden=not deletes),
+        click.option(
+            "--no-export",
+            is_flag=True,
+            help="Do not save the jobs first. The change cannot be undone.",
+            hidden=not deletes,
+        ),
         dry_run_option,
         yes_option,
     )
@@ -93,7 +101,8 @@ def undo(commands: Commands, export: Path | None) -> str:
     """Return the hint on restoring the exported jobs; empty if there is no export."""
     if export is None:
         return ""
-    return f"\n{commands.sturdis('queues restore', str(export.absolute()))}\n  puts them back"
+    restore = commands.sturdis("queues restore", str(export.absolute()))
+    return screen.suggestion("To restore the jobs, run:", restore)
 
 
 def queue_names(queue: "Queue") -> dict[str, object]:
@@ -127,7 +136,8 @@ def reporting_interrupt(
         yield
     except KeyboardInterrupt:
         if done := details.get("jobs"):
-            output.aside(f"{task}: {done:,} jobs or a few more{undoing}")
+            jobs = counted(int(str(done)), "job")
+            output.aside(screen.lines(f"Stopped {task} after at least {jobs}.", undoing))
         raise
 
 
@@ -137,15 +147,17 @@ def reporting_interrupt(
     type=AGE,
     default="1h",
     metavar="AGE",
-    help="Keep jobs that were completed within this time (default: 1h).",
+    help="Keep jobs that completed within this period (default: 1h).",
 )
 @click.option(
     "--keep-failed",
     type=AGE,
     metavar="AGE",
-    help="Also delete failed jobs, but keep those of this time (default: keep all).",
+    help="Also delete failed jobs that are older than this (default: keep all failed jobs).",
 )
-@click.option("--until-free", is_flag=True, help="Stop as soon as 70% of memory are in use.")
+@click.option(
+    "--until-free", is_flag=True, help="Stop as soon as memory usage drops to 70% of maxmemory."
+)
 @place_options
 @change_options
 @json_option
@@ -161,24 +173,25 @@ def clean(
     place: Place,
     how: ChangeOptions,
 ) -> int:
-    """Delete old completed jobs and events.
+    """Delete old completed jobs and events to free memory.
 
-    Works when memory is full. Without a QUEUE it cleans all queues. Unfinished jobs are never
-    deleted, nor are children that their parent waits for.
+    Cleans all queues unless you specify some, and works even when Redis is out of memory. The jobs
+    are saved to a file first. Unfinished jobs are never deleted, and neither are children whose
+    parent is still waiting for them.
     """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import clean as cleaning
 
     names = [named(queue) for queue in queues]
     with place.opened(output, target, "queues clean", *queues) as (link, name, commands):
-        with search_progress(output, "looking for what can be deleted") as progress:
+        with search_progress(output, "Looking for old jobs") as on_progress:
             retention = cleaning.Retention(keep, keep_failed)
-            plan = cleaning.plan(link, names, retention, progress=progress)
+            plan = cleaning.plan(link, names, retention, progress=on_progress)
         if how.dry_run or not plan.parts:
-            _show_plan(output, name, plan)
+            _show_plan(output, name, plan, retention)
             return changing_status(plan.coverage)
         file = how.file("clean")
-        output.text(_plan_text(name, plan, file), err=True)
+        output.text(_plan_text(name, plan, file) + "\n", err=True)
         ask(how, "nothing was deleted")
         undoing = undo(commands, file)
         _clean(output, link, name, plan, file, undoing, until_free=until_free)
@@ -202,24 +215,19 @@ def _clean(
     from sturdis.queues.undo_file import Export
 
     log_entry: dict[str, object] = {"jobs": 0, "events": 0, "export": file and str(file.absolute())}
-    line = LiveLine()
-
-    def record_progress(totals: "Cleaned") -> None:
-        log_entry.update(jobs=totals.jobs, events=totals.events)
-        if is_terminal(sys.stderr):
-            line.show(f"deleted {totals.jobs:,} jobs; Ctrl-C ends it safely")
-
+    planned = sum(part.count for part in plan.parts if part.kind != "events")
     with (
         logged(output, "clean", target, log_entry, undoing),
         Export(file, server=target, db=link.db, reason="clean") as export,
+        progress.task(output, _DELETING) as show,
     ):
-        try:
-            cleaned = cleaning.clean(
-                link, plan, export, done=record_progress, until_free=until_free
-            )
-            record_progress(cleaned)
-        finally:
-            line.end()
+
+        def record_progress(totals: "Cleaned") -> None:
+            log_entry.update(jobs=totals.jobs, events=totals.events)
+            show(_DELETING, totals.jobs, planned, "jobs")
+
+        cleaned = cleaning.clean(link, plan, export, done=record_progress, until_free=until_free)
+        record_progress(cleaned)
     with Masters(link) as masters:
         after = memory.total_use(masters)
     if output.json:
@@ -229,18 +237,28 @@ def _clean(
         return
     if cleaned.others:
         shown = ", ".join(map(printable, cleaned.others[:SHOWN]))
-        output.warning(f"left {len(cleaned.others):,} entries alone that are not jobs: {shown}")
-    what = f"deleted {log_entry['jobs']:,} jobs and {log_entry['events']:,} events of {target}"
-    used = f"memory in use: {after}, before {human_bytes(plan.use.used)}"
-    output.text(f"{what}{undoing if log_entry['jobs'] else ''}\n{used}{_gaps(plan)}")
+        others = counted(
+            len(cleaned.others), "entry that is not a job", "entries that are not jobs"
+        )
+        output.warning(f"skipped {others}: {shown}")
+    deleted = f"{counted(cleaned.jobs, 'job')} and {counted(cleaned.events, 'event')}"
+    used = f"Memory usage is now {after}. Before, it was {human_bytes(plan.use.used)}."
+    output.text(
+        screen.sections(
+            screen.lines(
+                screen.headline(f"Deleted {deleted} from {target}", "green"), screen.paragraph(used)
+            ),
+            _gaps(plan),
+            undoing if cleaned.jobs else "",
+        )
+    )
 
 
 def _gaps(plan: "CleanPlan") -> str:
-    """Return a line saying that the plan misses some queues; empty if it covers all."""
-    return "" if plan.coverage.is_complete else f"\nnot all queues are covered: {plan.coverage}"
+    return gap_list("Some queues may have been missed:", plan.coverage.gaps)
 
 
-def _show_plan(output: Output, target: str, plan: "CleanPlan") -> None:
+def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Retention") -> None:
     if output.json:
         parts = [
             {
@@ -255,28 +273,61 @@ def _show_plan(output: Output, target: str, plan: "CleanPlan") -> None:
         ]
         coverage = plan.coverage.values()
         output.value({"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage})
+    elif plan.parts:
+        output.text(screen.sections(_plan_text(target, plan, None), DRY_RUN))
     else:
-        output.text(_plan_text(target, plan, None))
+        output.text(screen.sections(_nothing_text(target, plan, retention), _gaps(plan)))
+
+
+def _nothing_text(target: str, plan: "CleanPlan", retention: "Retention") -> str:
+    from sturdis.model.bullmq.queues import EVENTS_KEPT
+    from sturdis.queues.clean import EVENTS_BYTES
+
+    where = target if plan.coverage.is_complete else f"the searched part of {target}"
+    options = {"completed": "--keep", "failed": "--keep-failed"}
+    reasons = [
+        f"No {state} jobs are older than {_period(seconds)} ({options[state]})."
+        for state, seconds in retention.ages()
+    ]
+    size = human_bytes(EVENTS_BYTES)
+    reasons.append(f"No event stream exceeds both {EVENTS_KEPT:,} events and {size}.")
+    return screen.lines(
+        screen.headline(f"Nothing to clean on {where}"), *map(screen.paragraph, reasons)
+    )
+
+
+def _period(seconds: float) -> str:
+    """Return a duration without rounding, as it could have been typed: 1h, 90m, 0.5s."""
+    units = {"d": 86_400, "h": 3600, "m": 60}
+    for unit, size in units.items():
+        if seconds and not seconds % size:
+            return f"{seconds / size:.0f}{unit}"
+    return f"{seconds:.10g}s"
 
 
 def _plan_text(target: str, plan: "CleanPlan", file: Path | None) -> str:
-    if not plan.parts:
-        why = "no completed jobs are older than --keep, and events are few"
-        where = target if plan.coverage.is_complete else f"the searched part of {target}"
-        return f"nothing to clean in {where}: {why}{_gaps(plan)}"
-    lines = [f"frees about {human_bytes(plan.size)} of {target}, which uses {plan.use}:"]
-    lines += [f"  {_part(part)}" for part in plan.parts[:SHOWN]]
+    rows = [*map(_row, plan.parts[:SHOWN])]
+    notes = [f"Memory usage is {plan.use}."]
     if more := plan.parts[SHOWN:]:
-        jobs = sum(part.count for part in more)
-        lines.append(f"  {len(more):,} smaller parts with {jobs:,} jobs and events")
-    lines.append("The jobId of a deleted job can be added again.")
+        count = sum(part.count for part in more)
+        notes.insert(
+            0, f"Not shown: {counted(count, 'more job or event', 'more jobs and events')}."
+        )
+    notes.append("After a job is deleted, a new job with the same jobId can be added.")
     if file:
-        lines.append(f"The jobs are saved in {file} first, about as many bytes.")
-    return "\n".join(lines) + _gaps(plan)
+        notes.append(
+            f"The jobs will be saved to {file} first, which takes about as much disk space."
+        )
+    return screen.sections(
+        screen.headline(f"Cleaning will free about {human_bytes(plan.size)} on {target}"),
+        screen.table(("queue", "delete", "count", "size"), rows, right={"count", "size"}),
+        screen.lines(*map(screen.paragraph, notes)),
+        _gaps(plan),
+    )
 
 
-def _part(part: "Part") -> str:
+def _row(part: "Part") -> tuple[str, ...]:
     size = "not measured" if part.size is None else human_bytes(part.size)
     error = f" ± {human_bytes(part.error)}" if part.error else ""
     what = "old events" if part.kind == "events" else f"{part.kind} jobs"
-    return f"{size + error:>18}  {part.count:,} {what} of {part.queue}"
+    return str(part.queue), what, f"{part.count:,}", size + error

@@ -1,20 +1,18 @@
 """`sturdis queues check`: finds stuck jobs and leaked keys."""
 
-import shutil
-import sys
-import textwrap
 from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import step_progress
+from sturdis.cli.queues.coverage import gap_list, step_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.ignore import Subject, ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import is_terminal, paint
-from sturdis.text.units import human_bytes
+from sturdis.text.pasteable import split_commands
+from sturdis.text.units import capitalized, counted, human_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -26,7 +24,10 @@ if TYPE_CHECKING:
 SHOWN = 3
 """Queues that are listed for each kind of problem, unless queues are named."""
 
-COLORS = {"jobs": "red", "leak": "yellow", "note": "cyan"}
+COLORS = {"jobs": "red", "leak": "yellow", "note": "green"}
+"""The color of the headline, by the severity of the worst problem."""
+
+INCOMPLETE = "The check is incomplete:"
 
 
 @click.command("check", cls=TargetCommand)
@@ -44,8 +45,10 @@ def check(
 ) -> int:
     """Find stuck jobs and leaked keys.
 
-    Accounts for every key of the named queues, or of all, and changes nothing. Exits with 1 if it
-    finds a problem, and with 3 if it finds none but could not read everything.
+    Inspects every key of the given queues, or of all queues, without changing anything. Use
+    `queues repair` to fix the problems that it finds.
+
+    Exit code: 1 if a problem is found, or 3 if none is found but some keys could not be read.
     """
     from sturdis.access.bullmq import scripts
     from sturdis.model.bullmq.queues import named
@@ -55,7 +58,7 @@ def check(
     with (
         place.reached(output, target, "queues check", *queues, reads_only=True) as reached,
         reached.link() as link,
-        scripts.allowed(link, f"{reached.name} refuses to show its queues"),
+        scripts.allowed(link, f"cannot read the queues on {reached.name}"),
         step_progress(output) as progress,
     ):
         of_up = reached.running.spec.ignore if reached.running and not place.spec else ()
@@ -68,7 +71,13 @@ def check(
         output.value({"target": server, **report_values(report, commands)})
     else:
         lines = problem_lines(report.problems, commands, shows_all=bool(names))
-        output.text("\n".join([*lines, *_summary(server, report)]))
+        output.text(
+            screen.sections(
+                _summary(server, report),
+                "\n".join(lines).rstrip(),
+                gap_list(INCOMPLETE, report.gaps),
+            )
+        )
     return report.exit_status
 
 
@@ -89,17 +98,20 @@ def problem_lines(
     from itertools import groupby
 
     for _kind, group in groupby(found, key=lambda problem: problem.kind):
-        problems = [*group]
-        shown = problems if shows_all else problems[:SHOWN]
-        for problem in shown:
-            severity = problem.severity.value
-            yield f"{paint(severity, COLORS[severity])}  {headline(problem)} [{problem.kind.value}]"
-            yield from _wrapped(_examples(problem))
-        if more := len(problems) - len(shown):
-            yield f"      the same in {more:,} more queues; --json lists all"
-        yield from _wrapped(problems[0].effect)
-        db = problems[0].queue.db
-        yield from (f"      {cure_line(cure, commands, db)}" for cure in problems[0].cure)
+        first, *others = group
+        shown = others if shows_all else others[: SHOWN - 1]
+        yield screen.problem(first.severity.value, first.kind.value, headline(first))
+        for detail in filter(None, (_examples(first), first.effect)):
+            yield screen.paragraph(detail, screen.INDENT)
+        if fixes := [cure_line(cure, commands, first.queue.db) for cure in first.cure]:
+            fix = "\n".join((fixes[0], *map(capitalized, fixes[1:])))
+            yield screen.advice(fix, "Fix:", screen.INDENT)
+        if others:
+            entries = [screen.lines(headline(other), _examples(other)) for other in shown]
+            if more := len(others) - len(shown):
+                entries.append(f"{counted(more, 'more queue')} (use --json to list all)")
+            yield screen.paragraph("Other queues have the same problem:", screen.INDENT)
+            yield screen.bullets(entries, 2 * screen.INDENT)
         yield ""
 
 
@@ -109,8 +121,12 @@ def headline(problem: "Problem") -> str:
 
 
 def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
-    """Format a suggested fix: its command for database `db`, if it has one, and its note."""
-    return f"{_command(cure, commands, db)}    {cure.note}" if cure.words else cure.note
+    """Return a fix as advice: its note, and its command for database `db` if it has one."""
+    if not cure.words:
+        return cure.note
+    command = _command(cure, commands, db)
+    condition, _bare = next(split_commands(command))  # how to select the database, if needed
+    return f"{cure.note}, {command}" if condition else f"{cure.note}:\n  {command}"
 
 
 def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
@@ -124,30 +140,26 @@ def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
 
 def _examples(problem: "Problem") -> str:
     if not problem.examples:
-        return problem.evidence
+        return problem.evidence and f"{capitalized(problem.evidence)}."
     first, *others = problem.examples
     more = ", …" if problem.count > len(problem.examples) else ""
     if not problem.evidence:
-        return ", ".join(problem.examples) + more
-    return f"{first}: {problem.evidence}" + (f"; also {', '.join(others)}{more}" if others else "")
+        return f"Affected: {', '.join(problem.examples)}{more}"
+    return f"Affected: {', '.join((f'{first} ({problem.evidence})', *others))}{more}"
 
 
-def _wrapped(text: str) -> list[str]:
-    width = min(100, shutil.get_terminal_size().columns) if is_terminal(sys.stdout) else 10_000
-    indent = " " * 6
-    return textwrap.wrap(
-        text, width, initial_indent=indent, subsequent_indent=indent, break_on_hyphens=False
-    )
-
-
-def _summary(server: str, report: "Report") -> "Iterator[str]":
-    faults = sum(problem.severity.value != "note" for problem in report.problems)
-    problems = "1 problem" if faults == 1 else f"{faults or 'no'} problems"
-    queues = "1 queue" if len(report.queues) == 1 else f"{len(report.queues):,} queues"
-    count = len(report.accepted) + report.accepts_gaps
-    accepted = f"; {count:,} accepted" if count else ""
-    yield f"{server}: {problems} in {queues} ({report.keys_checked:,} keys scanned){accepted}"
-    yield from (f"incomplete: {gap}" for gap in report.gaps)
+def _summary(server: str, report: "Report") -> str:
+    severities = [problem.severity.value for problem in report.problems]
+    faults = len(severities) - severities.count("note")
+    problems = counted(faults, "problem") if faults else "No problems"
+    color = next((COLORS[name] for name in COLORS if name in severities), "green")
+    if not (faults or report.is_complete):
+        color = "yellow"
+    scanned = f"Scanned {counted(report.keys_checked, 'key')} on {server}."
+    if ignored := len(report.accepted) + report.accepts_gaps:
+        scanned += f" {counted(ignored, 'finding was', 'findings were')} ignored."
+    found = f"{problems} found in {counted(len(report.queues), 'queue')}"
+    return screen.lines(screen.headline(found, color), screen.paragraph(scanned))
 
 
 def report_values(report: "Report", commands: "Commands") -> dict[str, object]:

@@ -1,56 +1,47 @@
 """Progress display and exit statuses for `queues` commands that search the whole server."""
 
-import sys
-import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from sturdis import errors
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.terminal import is_terminal
-from sturdis.former.screens import LiveLine
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from sturdis.model.bullmq.coverage import Coverage
 
-LOG_SECONDS = 10.0
-"""Time between two lines of progress where stderr is not a terminal."""
+LOG_SECONDS = progress.LOG_SECONDS
 
 
 @contextmanager
-def step_progress(output: Output) -> "Iterator[Callable[[str], None]]":
-    """Yield a function that shows the current step on stderr; an empty step clears the line."""
-    line, log_at = LiveLine(), time.monotonic() + LOG_SECONDS
-
-    def show(doing: str) -> None:
-        nonlocal log_at
-        if not doing:
-            line.end()
-        elif is_terminal(sys.stderr):
-            line.show(doing)
-        elif time.monotonic() >= log_at:
-            output.aside(doing)
-            log_at = time.monotonic() + LOG_SECONDS
-
-    try:
-        yield show
-    finally:
-        line.end()
+def step_progress(
+    output: Output, doing: str = "Checking queues"
+) -> "Iterator[Callable[[str], None]]":
+    """Yield a function that shows the current step on stderr; an empty step clears it."""
+    with progress.task(output, doing) as show:
+        yield lambda step: show(step) if step else progress.clear()
 
 
 @contextmanager
 def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage], None]]":
     """Show the text `doing` during the block, and yield a callback that adds scan progress."""
-    with step_progress(output) as show_step:
+    with progress.task(output, doing) as show:
 
-        def show(coverage: "Coverage") -> None:
-            show_step(f"{doing}: searched {coverage.keys_searched:,} of {coverage.keys:,} keys")
+        def show_scan(coverage: "Coverage") -> None:
+            # Other work follows the scan, and a full bar must not stay during it.
+            if coverage.keys_searched < coverage.keys:
+                show(doing, coverage.keys_searched, coverage.keys, "keys")
+            else:
+                progress.clear()
 
-        if is_terminal(sys.stderr):
-            show_step(doing)
-        yield show
+        yield show_scan
+
+
+def gap_list(title: str, gaps: "Sequence[str]") -> str:
+    """Return what a search has missed, below a title; empty if it missed nothing."""
+    return screen.lines(screen.headline(title, "yellow"), screen.bullets(gaps)) if gaps else ""
 
 
 def reading_status(coverage: "Coverage") -> int:

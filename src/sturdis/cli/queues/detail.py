@@ -8,15 +8,17 @@ from msgspec.structs import asdict
 
 from sturdis.access.bullmq.failed import MAX_JOBS
 from sturdis.access.redis.client import Link, RefusedError
+from sturdis.cli.shared import screen
 from sturdis.health.doctor.facts import QueueSample, QueueSamples
 from sturdis.health.doctor.judge.vitals import of_queue
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.outcomes import with_vitals
 from sturdis.model.bullmq.failures import FailureGroup, left_out, not_read
+from sturdis.model.bullmq.problems import queue_argument
 from sturdis.model.commands import PLAIN, Commands
 from sturdis.queues.detail import LATEST, SHOWN, Detail, Scheduler
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import lasting, printable, shortened
+from sturdis.text.units import capitalized, counted, lasting, printable, shortened
 
 
 def vitals(link: Link, detail: Detail) -> list[str]:
@@ -31,50 +33,90 @@ def vitals(link: Link, detail: Detail) -> list[str]:
 
 def text(found: Detail, commands: Commands = PLAIN, facts: Sequence[str] = ()) -> str:
     """Return a queue's details as text."""
-    return "\n".join(_lines(found, commands, facts))
+    return screen.sections(
+        _summary(found, facts),
+        *_failures(found, commands),
+        _slowest(found),
+        _workers(found),
+        _schedulers(found),
+    )
 
 
-def _lines(detail: Detail, commands: Commands, facts: Sequence[str]) -> Iterator[str]:
+def _summary(detail: Detail, facts: Sequence[str]) -> str:
     snapshot = detail.snapshot
     states = ", ".join(f"{number:,} {state}" for state, number in snapshot.counts.items() if number)
-    paused = f"; paused {snapshot.paused_by}".rstrip() if snapshot.is_paused else ""
-    release = f", BullMQ {snapshot.release}" if snapshot.release else ""
-    empty = "nothing outside groups" if detail.has_groups else "no jobs"
-    yield f"{snapshot.queue}{release}: {states or empty}{paused}"
+    release = f" (BullMQ {snapshot.release})" if snapshot.release else ""
+    empty = "no jobs outside of groups" if detail.has_groups else "no jobs"
+    notes = []
+    if snapshot.is_paused:
+        by = snapshot.paused_by
+        notes.append(f"The queue was paused {by}" if by else "The queue is paused.")
     if detail.has_groups:
-        yield f"it has groups of BullMQ Pro; `{sturdis()} queues check` counts the jobs in them"
+        check = f"`{sturdis()} queues check`"
+        notes.append(f"The queue uses BullMQ Pro groups. Run {check} to count the jobs in them.")
     if snapshot.is_limited:
-        yield "a rate limit holds it back"
-    yield from facts
-    yield from _failure_lines(detail, commands)
-    if detail.slowest:
-        yield f"\nslowest of the latest {LATEST:,} completed jobs"
-    for job in detail.slowest:
-        took = f"{job.seconds:.1f}s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f}ms"
-        yield f"{took:>9}  {printable(shortened(job.name, 30))}  job {printable(job.id)}"
-    yield from _worker_lines(detail)
-    if detail.scheduled:
-        yield f"\n{detail.scheduled} schedulers; next"
-    for scheduler in detail.schedulers:
-        yield f"  {_when(scheduler)}  {scheduler.label}"
+        notes.append("The queue is currently rate limited.")
+    return screen.lines(
+        screen.headline(f"{snapshot.queue}{release}: {states or empty}"),
+        *map(screen.paragraph, notes),
+        screen.bullets(map(capitalized, facts)),
+    )
 
 
-def _failure_lines(detail: Detail, commands: Commands) -> Iterator[str]:
-    if detail.failures:
-        yield "\nfailed jobs by error, and how to retry them"
+def _failures(detail: Detail, commands: Commands) -> Iterator[str]:
+    """Yield a section for each group of failed jobs, and one for the jobs that are left out."""
+    title = screen.headline("Failed jobs, grouped by error")
     for group in detail.failures[:SHOWN]:
-        yield f"  {group}"
-        yield f"    the last is job {printable(group.newest)}"
-        yield f"    {_retry(detail, group, commands)}"
+        retry = f"Latest job: {printable(group.newest)}. To retry this group, run:"
+        yield screen.lines(
+            title,
+            screen.paragraph(str(group), screen.INDENT),
+            screen.suggestion(retry, _retry(detail, group, commands), indent=screen.INDENT),
+        )
+        title = ""
+    notes = []
     if others := detail.failures[SHOWN:]:
-        yield f"  {left_out(others)}; --json has all"
+        notes.append(f"{capitalized(left_out(others))}. Use --json to list all.")
     if unread := _unread(detail):
-        yield f"  {not_read(unread)}"
+        notes.append(f"{not_read(unread)}.")
+    yield screen.lines(*(screen.paragraph(note, screen.INDENT) for note in notes))
+
+
+def _slowest(detail: Detail) -> str:
+    rows = [
+        (
+            f"{job.seconds:.1f}s" if job.seconds >= 1 else f"{1000 * job.seconds:.0f}ms",
+            printable(shortened(job.name, 30)),
+            printable(job.id),
+        )
+        for job in detail.slowest
+    ]
+    if not rows:
+        return ""
+    sampled = min(LATEST, max(len(rows), detail.snapshot.counts.get("completed", 0)))
+    return screen.lines(
+        screen.headline(f"Slowest jobs (of the last {sampled:,} completed)"),
+        screen.table(("duration", "name", "id"), rows, right={"duration"}, indent=screen.INDENT),
+    )
+
+
+def _schedulers(detail: Detail) -> str:
+    if not detail.scheduled:
+        return ""
+    rows = ((scheduler.label, _when(scheduler)) for scheduler in detail.schedulers)
+    return screen.lines(
+        screen.headline(counted(detail.scheduled, "scheduler") + _first_of(detail.scheduled)),
+        screen.table(("scheduler", "next run"), rows, indent=screen.INDENT),
+    )
+
+
+def _first_of(total: int) -> str:
+    return f" (showing the first {SHOWN})" if total > SHOWN else ""
 
 
 def _retry(detail: Detail, group: FailureGroup, commands: Commands) -> str:
     queue = detail.snapshot.queue
-    return commands.sturdis("queues retry", queue.base, "--signature", group.signature)
+    return commands.sturdis("queues retry", queue_argument(queue), "--signature", group.signature)
 
 
 def _unread(detail: Detail) -> int:
@@ -84,22 +126,33 @@ def _unread(detail: Detail) -> int:
 def _when(scheduler: Scheduler) -> str:
     span = lasting(abs(scheduler.seconds))
     if scheduler.status == "ended":
-        return "has ended"
+        return "none (ended)"
     if scheduler.status == "stopped":
-        return "has no next job, perhaps as planned"
+        return "none (may have reached its limit)"
     if scheduler.status == "dead":
-        return "has no next job"
+        return "none (the next job is missing)"
     return f"in {span}" if scheduler.seconds >= 0 else f"due {span} ago"
 
 
-def _worker_lines(detail: Detail) -> Iterator[str]:
+def _workers(detail: Detail) -> str:
     if detail.workers is None:
-        yield "\nworkers: unknown, since this user may not list connections"
-        return
-    yield f"\nworkers: {len(detail.workers) or 'none connected'}"
-    for worker in detail.workers[:SHOWN]:
-        about = (printable(worker.address), printable(worker.own_name), printable(worker.library))
-        yield f"  {'  '.join(filter(None, about))}, connected for {lasting(worker.age)}"
+        return screen.paragraph(
+            "Cannot list workers: this user is not allowed to list connections."
+        )
+    if not detail.workers:
+        return screen.headline("No workers connected")
+    rows = (
+        (
+            *(printable(cell) or "-" for cell in (worker.address, worker.own_name, worker.library)),
+            lasting(worker.age),
+        )
+        for worker in detail.workers[:SHOWN]
+    )
+    total, headers = len(detail.workers), ("address", "name", "library", "connected for")
+    return screen.lines(
+        screen.headline(f"{counted(total, 'worker')} connected{_first_of(total)}"),
+        screen.table(headers, rows, right={"connected for"}, indent=screen.INDENT),
+    )
 
 
 def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:

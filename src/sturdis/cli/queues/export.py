@@ -1,7 +1,5 @@
 """`sturdis queues export`: save whole queues in a file."""
 
-import sys
-import time
 from collections import Counter
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,13 +8,12 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis import errors
-from sturdis.cli.queues.coverage import LOG_SECONDS
+from sturdis.cli.queues.coverage import gap_list
 from sturdis.cli.queues.options import Place, place_options, queues_argument
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import is_terminal
-from sturdis.former.screens import LiveLine
 from sturdis.model.bullmq.text import escaped
 from sturdis.text.units import counted, human_bytes, listed, printable
 
@@ -29,6 +26,7 @@ SHOWN = 5
 """Maximum number of queues named in a warning."""
 
 REDRAW_SECONDS = 0.1
+"""Deprecated: `progress` decides when to redraw."""
 
 
 @click.command("export", cls=TargetCommand)
@@ -39,7 +37,7 @@ REDRAW_SECONDS = 0.1
     type=click.Path(path_type=Path),
     required=True,
     metavar="FILE",
-    help="The file to write; it must not exist.",
+    help="Write the export to this file, which must not exist yet.",
 )
 @place_options
 @json_option
@@ -48,10 +46,12 @@ REDRAW_SECONDS = 0.1
 def export(
     output: Output, file: Path, target: str | None, queues: tuple[str, ...], place: Place
 ) -> int:
-    """Save whole queues in a file, for `queues restore`.
+    """Export queues and their jobs to a file.
 
-    Without a QUEUE it saves all queues. It only reads, and workers can keep running. Status 3: a
-    master, database or job is missing from the file.
+    Exports all queues unless you specify some. The export only reads from Redis, so workers can
+    keep running. Use `queues restore` to load the file into a server.
+
+    Exit code: 3 if the export is incomplete because a master, database or job could not be read.
     """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import export_run
@@ -60,37 +60,26 @@ def export(
     verb = ("queues export", *queues, "--output", str(file))
     with (
         place.opened(output, target, *verb, reads_only=True) as (link, server, _commands),
-        job_progress(output, "exported {:,} jobs") as progress,
+        progress.task(output, "Exporting") as show,
     ):
         exported = export_run.export(
-            link, file, names, server=server, progress=progress, skips_large=True
-        )
+            link, file, names, server=server, skips_large=True,
+            progress=lambda jobs: show("Exporting", jobs, unit="jobs"),
+        )  # fmt: skip
     for warning in _warnings(exported):
         output.warning(warning)
     if output.json:
         output.value({"target": server, "file": str(file.absolute()), **_values(exported)})
     else:
-        output.text("\n".join(_summary(server, file, exported, is_search=not names)))
+        output.text(_summary(server, file, exported, is_search=not names))
     return errors.OK if exported.coverage.is_complete else errors.UNDETERMINED
 
 
 @contextmanager
 def job_progress(output: Output, template: str) -> "Iterator[Callable[[int], None]]":
-    """Yield a callback that shows a job count: live on a terminal, else every `LOG_SECONDS`."""
-    line, is_live = LiveLine(), is_terminal(sys.stderr)
-    interval = REDRAW_SECONDS if is_live else LOG_SECONDS
-    due = time.monotonic() + interval
-
-    def show(jobs: int) -> None:
-        nonlocal due
-        if time.monotonic() >= due:
-            due = time.monotonic() + interval
-            (line.show if is_live else output.aside)(template.format(jobs))
-
-    try:
-        yield show
-    finally:
-        line.end()
+    """Yield a callback that shows a job count, which it fills into `template`."""
+    with progress.task(output, template.format(0)) as show:
+        yield lambda jobs: show(template.format(jobs))
 
 
 def _values(exported: "Exported") -> dict[str, object]:
@@ -114,43 +103,45 @@ def _values(exported: "Exported") -> dict[str, object]:
     }
 
 
-def _summary(server: str, file: Path, exported: "Exported", *, is_search: bool) -> "Iterator[str]":
-    tally = exported.tally
-    queues = (
-        f"{len(exported.queues):,} queues" if len(exported.queues) != 1 else str(exported.queues[0])
-    )
-    size = human_bytes(exported.size)
-    yield f"exported {tally.jobs.total():,} jobs of {queues} from {server} to {file} ({size})"
+def _summary(server: str, file: Path, exported: "Exported", *, is_search: bool) -> str:
+    tally, coverage = exported.tally, exported.coverage
+    count = len(exported.queues)
+    queues = str(exported.queues[0]) if count == 1 else counted(count, "queue")
     states: Counter[str] = Counter()
     for (_queue, state), number in tally.jobs.items():
         states[state] += number
-    parts = [f"{number:,} {state}" for state, number in states.most_common()]
-    if tally.schedulers:
-        parts.append(f"schedulers: {tally.schedulers:,}")
-    if parts:
-        yield f"  {', '.join(parts)}"
-    if not exported.coverage.is_complete:
-        yield f"the export is PARTIAL: {exported.coverage}"
-    elif is_search:
-        yield f"  {exported.coverage}"
+    details = (
+        ("Server", server),
+        ("Jobs", ", ".join(f"{number:,} {state}" for state, number in states.most_common())),
+        ("Schedulers", f"{tally.schedulers:,}" if tally.schedulers else ""),
+        ("File size", human_bytes(exported.size)),
+        ("Coverage", str(coverage) if is_search and coverage.is_complete else ""),
+    )
+    result = f"Exported {counted(tally.jobs.total(), 'job')} from {queues} to {file}"
+    return screen.sections(
+        screen.headline(result, "green" if coverage.is_complete else "yellow"),
+        screen.fields(details),
+        gap_list("The export is incomplete:", coverage.gaps),
+    )
 
 
 def _warnings(exported: "Exported") -> "Iterator[str]":
     tally = exported.tally
     if tally.outside:
         names = ", ".join(map(printable, sorted(tally.outside)[:SHOWN]))
-        yield f"parents wait for children in queues that are not exported; name them too: {names}"
+        yield f"some parent jobs have children in other queues. Export these queues too: {names}"
     if tally.unknown_keys:
         names = ", ".join(str(queue) for queue, _keys in tally.unknown_keys.most_common(SHOWN))
-        yield f"left out {tally.unknown_keys.total():,} keys that Sturdis does not know, of {names}"
+        yield f"skipped {counted(tally.unknown_keys.total(), 'unrecognized key')} in {names}"
     for queue, ids in [*tally.unwritable.items()][:SHOWN]:
         names = ", ".join(sorted(job.decode() for job in ids))
         yield (
-            f"left out {counted(len(ids), 'job')} of {queue} whose ids are keys of BullMQ, so that "
-            f"no restore of queues can write them: {names}"
+            f"skipped {counted(len(ids), 'job')} in {queue}: {names}. These IDs collide with "
+            "BullMQ's own key names, so they cannot be restored from an export"
         )
     if tally.unread:
         keys = [printable(key.decode(errors="replace")) for key in sorted(tally.unread)]
-        yield f"left out {listed(keys, SHOWN)}; raise maxmemory, and export again"
+        yield f"skipped {listed(keys, SHOWN)}. Increase maxmemory, then export again"
     if tally.idle_schedulers:
-        yield f"{tally.idle_schedulers:,} schedulers have no next job, and will not fire"
+        idle = counted(tally.idle_schedulers, "scheduler has", "schedulers have")
+        yield f"{idle} no next job and will not fire"

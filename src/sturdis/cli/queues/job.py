@@ -6,12 +6,13 @@ from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from sturdis.cli.shared import screen
 from sturdis.model.bullmq.queues import DELAY_UNIT
 from sturdis.model.bullmq.text import escaped, to_text
 from sturdis.queues import undo_file
 from sturdis.queues.data_filter import UnevaluableError, loads
 from sturdis.queues.lookup import JobDetail
-from sturdis.text.units import printable
+from sturdis.text.units import counted, printable
 
 SHOWN = 20
 """Log lines, children and lines of a stack trace that are printed; JSON has all."""
@@ -28,14 +29,22 @@ VALUES = {"data": b"data", "options": b"opts", "progress": b"progress", "result"
 
 def text(found: JobDetail) -> str:
     """Return a job's details as text."""
-    head = f"job {escaped(to_text(found.job.id))} of {found.queue}: {found.state or 'in no state'}"
-    rows = (f"{label:<{LABEL}}{_cut(escaped(value))}" for label, value in _rows(found) if value)
-    return "\n".join((head, *rows))
+    state = found.state or "not in any state"
+    head = f"Job {escaped(to_text(found.job.id))} in {found.queue}: {state}"
+    # Not `screen.fields`: wrapping would break JSON and stack traces that are copied.
+    rows = (
+        f"{label.capitalize():<{LABEL}}{_cut(escaped(value))}"
+        for label, value in _rows(found)
+        if value
+    )
+    return screen.sections(screen.headline(head), screen.lines(*rows))
 
 
 def _cut(value: str) -> str:
     more = len(value) - LONGEST
-    return value if more <= 0 else f"{value[:LONGEST]}… and {more:,} characters: --json"
+    if more <= 0:
+        return value
+    return f"{value[:LONGEST]}… ({counted(more, 'more character')}, use --json to see all)"
 
 
 def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
@@ -55,7 +64,8 @@ def _rows(detail: JobDetail) -> Iterator[tuple[str, str]]:
     if isinstance(traces, list) and traces:
         yield from _listed("stack", [line.strip() for line in str(traces[-1]).split("\n")])
     logs = [*map(to_text, detail.job.more.get("logs", ()))]
-    earlier = [f"({len(logs) - SHOWN:,} earlier lines: --json)"] if len(logs) > SHOWN else []
+    hidden = f"({counted(len(logs) - SHOWN, 'earlier line')}, use --json to see all)"
+    earlier = [hidden] if len(logs) > SHOWN else []
     yield from _listed("logs", earlier + logs[-SHOWN:], most=SHOWN + 1)
     yield "parent", to_text(fields.get(b"parentKey", b""))
     if children := detail.children:
@@ -72,7 +82,7 @@ def _listed(label: str, lines: list[str], most: int = SHOWN) -> Iterator[tuple[s
     for number, line in enumerate(lines[:most]):
         yield "" if number else label, f"| {line}"
     if len(lines) > most:
-        yield "", f"and {len(lines) - most:,} more: --json"
+        yield "", f"({len(lines) - most:,} more, use --json to see all)"
 
 
 def _time(stored: bytes) -> str:

@@ -2,9 +2,8 @@
 
 import functools
 import os
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from typing import TYPE_CHECKING, Any
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.queues.changes import (
+    DRY_RUN,
     ChangeOptions,
     ask,
     change_options,
@@ -19,47 +19,35 @@ from sturdis.cli.queues.changes import (
     reporting_interrupt,
     undo,
 )
-from sturdis.cli.queues.coverage import reading_status, search_progress
+from sturdis.cli.queues.coverage import gap_list, reading_status, search_progress
+from sturdis.cli.queues.job_plans import (
+    CHANGEABLE,
+    DONE,
+    REASONS,
+    REMOVABLE,
+    STATES,
+    plan_text,
+    result_text,
+    unevaluated_text,
+)
 from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
-from sturdis.cli.shared import completion
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.options import AGE, Command, json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import is_terminal
 from sturdis.errors import CHECK_FAILED, OK, UNDETERMINED
-from sturdis.former.screens import LiveLine
 from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import listed, printable, shortened
+from sturdis.text.units import counted, shortened
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
     from sturdis.queues.change_rules import Plan
     from sturdis.queues.changes import Action
     from sturdis.queues.find import Found, Search, Unevaluated
 
-STATES = (
-    "waiting",
-    "prioritized",
-    "delayed",
-    "failed",
-    "completed",
-    "active",
-    "waiting-children",
-    "paused",
-)
-"""States that can be searched."""
-
-REMOVABLE = STATES[:5]
-
-CHANGEABLE = {"retry": ("failed", "completed"), "promote": ("delayed",), "remove": REMOVABLE}
-"""The states that --state can name, for each task."""
+__all__ = ["DONE", "REASONS", "REMOVABLE", "STATES", "find", "promote", "remove", "retry"]
 
 SHOWN = 100
 """The default `--limit` of `find`."""
-
-REASONS = 5
-"""Maximum number of errors, or of example job ids, that a plan lists."""
 
 
 @dataclass(frozen=True)
@@ -101,15 +89,17 @@ class SearchOptions:
 def _not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> object:
     # An empty filter usually comes from an unset shell variable, and would match all jobs.
     if value == "" or (isinstance(value, tuple) and "" in value):
-        raise click.BadParameter("it is empty", param=param)
+        raise click.BadParameter("the value must not be empty.", param=param)
     return value
 
 
 def _given_once(ctx: click.Context, parameter: click.Parameter, values: Sequence[Any]) -> Any:
     """Refuse a repeated filter: with only the last one, a task would select more jobs."""
     if len(values) > 1:
-        hint = "join the conditions with &&" if parameter.name == "where_" else "choose one"
-        raise click.BadParameter(f"it is given {len(values)} times; {hint}.", ctx, parameter)
+        hint = "Combine the conditions with &&" if parameter.name == "where_" else "Pass only one"
+        raise click.BadParameter(
+            f"the option was given {len(values)} times. {hint}.", ctx, parameter
+        )
     return _not_empty(ctx, parameter, values[0] if values else None)
 
 
@@ -126,35 +116,40 @@ def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
             "--data",
             metavar="PATH=VALUE",
             multiple=True,
-            help="A value in the job's data: customer.id=42; can be repeated.",
+            help="Match jobs whose data has this value, such as customer.id=42. Can be repeated.",
         ),
         criterion(
-            "--contains", metavar="TEXT", multiple=True, help="Text anywhere in the job's data."
+            "--contains",
+            metavar="TEXT",
+            multiple=True,
+            help="Match jobs whose data contains this text.",
         ),
         single_criterion(
             "--where",
             "where_",
             metavar="EXPRESSION",
-            help='A condition in CEL: data.customer == "42" && attempts > 2.',
+            help='Match jobs with a CEL expression, such as data.customer == "42" && attempts > 2.',
         ),
         single_criterion(
             "--reason",
             metavar="TEXT",
-            help="Part of the error of a failed job.",
+            help="Match failed jobs whose error message contains this text.",
             hidden=not can_fail,
         ),
         single_criterion(
             "--signature",
             metavar="ID",
-            help="One group of failed jobs, as `queues show` and `doctor` name it.",
+            help="Match one group of failed jobs, by the signature that `queues show` or `doctor` "
+            "prints.",
             hidden=not can_fail,
         ),
-        single_criterion("--name", metavar="NAME", help="The name of the job."),
+        single_criterion("--name", metavar="NAME", help="Match jobs with this name."),
         click.option(
             "--since",
             type=AGE,
             metavar="AGE",
-            help="Only jobs that finished, or were added, within this time: 30m, 12h, 7d.",
+            help="Match jobs that finished (or, if unfinished, were added) within this period, "
+            "such as 30m or 7d.",
         ),
         click.option("--failed-since", type=AGE, metavar="AGE", hidden=True),  # its former name
     )
@@ -189,7 +184,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 "--state",
                 type=click.Choice(states),
                 multiple=True,
-                help="Only jobs in this state; can be repeated.",
+                help="Match only jobs in this state. Can be repeated.",
                 hidden=len(states) == 1,
             ),
             *_filters(can_fail="failed" in states),
@@ -206,11 +201,11 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
     type=click.IntRange(1),
     default=SHOWN,
     metavar="N",
-    help=f"Stop after so many jobs (default: {SHOWN}).",
+    help=f"Maximum number of jobs to show (default: {SHOWN}).",
 )
 @place_options
 @json_option
-@click.argument("queue", required=False, metavar="[QUEUE]", shell_complete=completion.queue_names)
+@click.argument("queue", required=False, metavar="[QUEUE]")
 @click.pass_obj
 def find(
     output: Output,
@@ -220,9 +215,10 @@ def find(
     queue: str | None,
     place: Place,
 ) -> int:
-    """Search jobs by their data, error, name or age.
+    """Search for jobs by data, error, name or age.
 
-    Without a QUEUE it searches all queues.
+    Searches all queues unless you specify one. If you pass several filters, a job must match all
+    of them. Use `queues show QUEUE ID` to see the details of a job.
     """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import find as finding
@@ -237,20 +233,21 @@ def find(
             _name,
             _commands,
         ),
-        _Progress() as progress,
+        _searching(output) as searched,
     ):
-        jobs = finding.find(link, named(queue), search, progress.searched, unevaluated)
+        jobs = finding.find(link, named(queue), search, searched.update, unevaluated)
         matches = finding.complete(link, named(queue), list(islice(jobs, limit)), unevaluated)
     if output.json:
         jobs_found = [undo_file.values(named(queue), match.state, match.job) for match in matches]
         values = queue_names(named(queue)) | {
             "queue": queue,
-            "searched": progress.total,
+            "searched": searched.total,
             "jobs": jobs_found,
         }
         output.value(values | _unevaluated_values(unevaluated))
     else:
-        _show_found(output, [*map(_line, matches)], limit, progress.total, queue, unevaluated)
+        rows = [*map(_row, matches)]
+        output.text(_found_text(_COLUMNS, rows, limit, searched.total, queue, unevaluated))
     return UNDETERMINED if unevaluated.unread else OK
 
 
@@ -270,48 +267,42 @@ def _find_everywhere(
         with search_progress(output, "looking for queues") as on_progress:
             snapshots, coverage = discovery.find(masters, progress=on_progress)
         names = [snapshot.queue for snapshot in snapshots]
-        with _Progress() as progress:
+        with _searching(output) as searched:
             matches = finding.find_everywhere(
-                masters, names, search, limit, searched=progress.searched, unevaluated=unevaluated
+                masters, names, search, limit, searched=searched.update, unevaluated=unevaluated
             )
     if output.json:
         jobs = [undo_file.values(queue, match.state, match.job) for queue, match in matches]
-        values = {"target": server, "searched": progress.total, "jobs": jobs}
+        values = {"target": server, "searched": searched.total, "jobs": jobs}
         output.value(values | _unevaluated_values(unevaluated) | {"coverage": coverage.values()})
     else:
-        width = max((len(queue.short) for queue, _match in matches), default=0)
-        lines = [f"{queue.short:<{width}} {_line(match)}" for queue, match in matches]
-        where = f"{len(names):,} queues" if len(names) != 1 else names[0].short
-        _show_found(output, lines, limit, progress.total, where, unevaluated)
-        if not coverage.is_complete:
-            output.text(f"not all queues are covered: {coverage}")
+        rows = [(queue.short, *_row(match)) for queue, match in matches]
+        where = names[0].short if len(names) == 1 else counted(len(names), "queue")
+        found = _found_text(("queue", *_COLUMNS), rows, limit, searched.total, where, unevaluated)
+        missed = gap_list("Some queues may have been missed:", coverage.gaps)
+        output.text(screen.sections(found, missed))
     return UNDETERMINED if unevaluated.unread else reading_status(coverage)
 
 
-def _show_found(
-    output: Output,
-    lines: Sequence[str],
+_COLUMNS = ("state", "id", "name", "error or data")
+
+
+def _found_text(
+    headers: Sequence[str],
+    rows: Sequence[Sequence[str]],
     limit: int,
     total: int,
     where: str,
     unevaluated: "Unevaluated",
-) -> None:
-    for line in lines:
-        output.text(line)
-    more = ", and there may be more: --limit" if len(lines) == limit else ""
-    output.text(f"{len(lines):,} jobs of {total:,} searched in {where}{more}")
-    if unevaluated.reasons:
-        output.text(_unevaluated_text(unevaluated))
-
-
-def _unevaluated_text(unevaluated: "Unevaluated") -> str:
-    """Return how many jobs could not be evaluated, and the first of them."""
-    from sturdis.model.replies import text
-
-    first = islice(unevaluated.reasons.items(), REASONS)
-    lines = (f"  job {printable(text(job))}: {shortened(escaped(why))}" for job, why in first)
-    head = f"{len(unevaluated.reasons):,} jobs could not be evaluated, and are left out:"
-    return "\n".join((head, *lines))
+) -> str:
+    matches = counted(len(rows), "match", "matches") if rows else "No matches"
+    more = "There may be more matches. Increase --limit to see them." if len(rows) == limit else ""
+    return screen.sections(
+        screen.headline(f"{matches} in {where} ({counted(total, 'job')} searched)"),
+        screen.table(headers, rows, right={"id"}),  # never wrapped, so that an ID can be copied
+        screen.paragraph(more),
+        unevaluated_text(unevaluated),
+    )
 
 
 def _unevaluated_values(unevaluated: "Unevaluated") -> dict[str, object]:
@@ -323,7 +314,7 @@ def _reason_values(reasons: Mapping[bytes, str]) -> list[dict[str, str]]:
     return [{"id": os.fsdecode(job), "why": why} for job, why in reasons.items()]
 
 
-def _line(match: "Found") -> str:
+def _row(match: "Found") -> tuple[str, ...]:
     from sturdis.model.bullmq.signature import headline
 
     get = match.job.fields.get
@@ -331,31 +322,34 @@ def _line(match: "Found") -> str:
     shown = shortened(escaped(headline(about.decode(errors="replace"))), 45)
     name = shortened(escaped(get(b"name", b"").decode(errors="replace")), 12)
     job = escaped(match.job.id.decode(errors="replace"))  # not shortened, so that it can be copied
-    return f"{match.state:<9} {job:<10} {name:<12} {shown}"
+    return match.state, job, name, shown
 
 
-class _Progress(AbstractContextManager["_Progress"]):
-    """Counts the searched jobs, and shows the count on a terminal."""
+@dataclass
+class _Searched:
+    """Counts the searched jobs, and shows the count."""
 
-    def __init__(self) -> None:
-        self.total = 0
-        self._line = LiveLine()
+    show: progress.Show
+    total: int = 0
 
-    def searched(self, total: int) -> None:
+    def update(self, total: int) -> None:
         self.total = total
-        self.show(f"searched {total:,} jobs; Ctrl-C ends it")
+        self.show("Searching", total, unit="jobs")
 
-    def show(self, text: str) -> None:
-        if is_terminal(sys.stderr):
-            self._line.show(text)
 
-    def __exit__(self, *_error: object) -> None:
-        self._line.end()
+@contextmanager
+def _searching(output: Output) -> Iterator[_Searched]:
+    with progress.task(output, "Searching") as show:
+        yield _Searched(show)
 
 
 @click.command("retry", cls=TargetCommand)
 @search_options(CHANGEABLE["retry"])
-@click.option("--reset-attempts", is_flag=True, help="Give the jobs all their attempts again.")
+@click.option(
+    "--reset-attempts",
+    is_flag=True,
+    help="Reset the attempt counters, so the jobs get all their attempts again.",
+)
 @place_options
 @functools.partial(change_options, deletes=False)
 @release_option
@@ -375,7 +369,11 @@ def retry(
     *,
     reset_attempts: bool = False,
 ) -> int:
-    """Retry failed jobs: all, or those named or matched."""
+    """Retry failed jobs.
+
+    Retries all failed jobs in the queue, unless you pass job IDs or filters. Shows what will be
+    retried and asks for confirmation first.
+    """
     search = what.search((), ids)
     return _change(
         output, "retry", queue, search, target, place, how, release, resets=reset_attempts
@@ -401,9 +399,10 @@ def promote(
     release: int | None,
     ids: Sequence[str] = (),
 ) -> int:
-    """Run delayed jobs now: all, or those named or matched.
+    """Run delayed jobs now.
 
-    The next job of a scheduler waits for its time.
+    Promotes all delayed jobs in the queue, unless you pass job IDs or filters. A scheduler's next
+    job is skipped, and still runs at its scheduled time.
     """
     return _change(output, "promote", queue, what.search((), ids), target, place, how, release)
 
@@ -425,10 +424,11 @@ def remove(
     how: ChangeOptions,
     ids: Sequence[str] = (),
 ) -> int:
-    """Export and remove the jobs that are named or matched.
+    """Remove jobs by ID or filter.
 
-    Without ids and --state only failed jobs are searched. Children that their parent waits for, and
-    the next job of a scheduler, stay.
+    The jobs are saved to a file first, so you can undo the removal with `queues restore`. Filters
+    apply only to failed jobs, unless you pass --state or job IDs. Children whose parent is waiting
+    for them are skipped, and so is a scheduler's next job.
     """
     return _change(output, "remove", queue, what.search((), ids), target, place, how)
 
@@ -445,10 +445,10 @@ def _change(
 
     queue, search = named(name), replace(search, states=change_rules.states_for(action, search))
     with place.opened(output, target, f"queues {action}", name) as (link, server, commands):
-        with _Progress() as progress:
+        with _searching(output) as searched:
             plan = change_rules.plan(
                 link, queue, action, search,
-                release=release, searched=progress.searched, resets_attempts=resets,
+                release=release, searched=searched.update, resets_attempts=resets,
             )  # fmt: skip
         if how.dry_run or not plan.selected.count:
             _show_plan(output, server, plan)
@@ -456,15 +456,19 @@ def _change(
         change_rules.require_release(link, plan)
         is_exported = change_rules.is_exported(action, is_requested=how.export is not None)
         file = how.file(action) if is_exported else None
-        output.text(_plan(plan, file), err=True)
-        ask(how, "no job was changed")
+        output.text(plan_text(plan, file) + "\n", err=True)
+        ask(how, "no jobs were changed")
         done = queue_names(queue) | {"jobs": 0, "export": file and str(file.absolute())}
         undoing, stayed = undo(commands, file) if action == "remove" else "", {**plan.stayed}
-        with reporting_interrupt(output, action, done, undoing), _Progress() as progress:
+        doing = f"{_DOING[action]} jobs (Ctrl-C stops safely)"
+        with (
+            reporting_interrupt(output, action, done, undoing),
+            progress.task(output, doing) as bar,
+        ):
 
             def show(total: int) -> None:
                 done["jobs"] = total
-                progress.show(f"{DONE[action]} {total:,} jobs; Ctrl-C ends it safely")
+                bar(doing, total, plan.selected.count, "jobs")
 
             total = change_rules.execute(
                 link, plan, file, server=server, changed=show, warn=output.warning, stayed=stayed
@@ -472,11 +476,11 @@ def _change(
     if output.json:
         output.value({"target": server, **done, **_left_out(plan, stayed)})
     else:
-        output.text(_result(plan, total, stayed) + (undoing if total else ""))
+        output.text(screen.sections(result_text(plan, total, stayed), undoing if total else ""))
     return CHECK_FAILED if total < len(search.ids) else OK
 
 
-DONE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
+_DOING = {"retry": "Retrying", "promote": "Promoting", "remove": "Removing"}
 
 
 def _left_out(plan: "Plan", stayed: Mapping[bytes, str]) -> dict[str, object]:
@@ -488,61 +492,6 @@ def _show_plan(output: Output, server: str, plan: "Plan") -> None:
     states = {state: len(places) for state, places in plan.selected.places.items()}
     values = {"target": server, **queue_names(plan.queue), "jobs": states}
     values |= {"searched_states": plan.states, **_left_out(plan, plan.stayed)}
-    output.answer(values, _plan(plan, None))
-
-
-def _stayed_lines(stayed: Mapping[bytes, str]) -> list[str]:
-    """Return a line for each reason why jobs stay unchanged, with example ids."""
-    ids: dict[str, list[str]] = {}
-    for job, why in stayed.items():
-        ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
-    return [f"{len(jobs):>9,}  {why}: {listed(jobs, REASONS)}" for why, jobs in ids.items()]
-
-
-def _plan(plan: "Plan", file: "Path | None") -> str:
-    from sturdis.queues import change_rules
-
-    selected = plan.selected
-    states = ", ".join(f"{len(places):,} {state}" for state, places in selected.places.items())
-    cause = "" if plan.stayed else ": no such jobs"
-    nothing = f"nothing to {plan.action}{cause} in {plan.queue}"
-    lines = [f"{plan.action} {states} jobs of {plan.queue}" if selected.count else nothing]
-    if not (selected.count or plan.stayed):
-        lines.append(_searched_text(plan))
-    elif "waiting" in plan.states and "prioritized" not in plan.states:
-        # The table of queues counts them as waiting.
-        lines.append("Prioritized jobs were not searched; to include any, add --state prioritized")
-    reasons = selected.reasons.most_common(REASONS)
-    lines += [f"{times:>9,}  {printable(reason)}" for reason, times in reasons]
-    if others := selected.reasons.total() - sum(times for _reason, times in reasons):
-        lines.append(f"{others:>9,}  with other errors")
-    if plan.resets_attempts and selected.count:
-        lines.append("They get all their attempts again.")
-    if plan.stayed:
-        lines += [f"{len(plan.stayed):,} jobs stay:", *_stayed_lines(plan.stayed)]
-    if plan.skipped:
-        lines.append(f"skipped: {change_rules.described(plan.skipped)}")
-    if plan.unevaluated.reasons:
-        lines.append(_unevaluated_text(plan.unevaluated))
-    if file:
-        lines.append(f"The jobs are saved in {file} first.")
-    return "\n".join(lines)
-
-
-def _searched_text(plan: "Plan") -> str:
-    searched = f"Only {', '.join(plan.states)} jobs were searched"
-    if others := [state for state in CHANGEABLE[plan.action] if state not in plan.states]:
-        options = " ".join(f"--state {state}" for state in others)
-        return f"{searched}; to search {'any of ' * (len(others) > 1)}the others, add {options}"
-    return f"{searched}; no others can be {DONE[plan.action]}."
-
-
-def _result(plan: "Plan", changed: int, stayed: Mapping[bytes, str]) -> str:
-    others = {
-        "were skipped": len(plan.skipped),
-        "could not be evaluated": len(plan.unevaluated.reasons),
-        "stayed:": len(stayed),
-    }
-    more = "".join(f"; {number:,} {what}" for what, number in others.items() if number)
-    head = f"{DONE[plan.action]} {changed:,} jobs of {plan.queue}{more}"
-    return "\n".join((head, *_stayed_lines(stayed)))
+    output.answer(
+        values, screen.sections(plan_text(plan, None), DRY_RUN if plan.selected.count else "")
+    )

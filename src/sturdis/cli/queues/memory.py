@@ -4,12 +4,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from sturdis.cli.queues.coverage import reading_status, step_progress
+from sturdis.cli.queues.coverage import gap_list, reading_status, step_progress
 from sturdis.cli.queues.options import Place, place_options
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.text.units import human_bytes
+from sturdis.text.units import counted, human_bytes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
@@ -29,14 +30,21 @@ SHOWN = 30
 
 
 @click.command("memory", cls=TargetCommand)
-@click.option("--all", "reads_all", is_flag=True, help="Measure every key, however long it takes.")
+@click.option(
+    "--all",
+    "reads_all",
+    is_flag=True,
+    help="Measure every key instead of a sample, without a time limit.",
+)
 @place_options
 @json_option
 @click.pass_obj
 def memory(output: Output, target: str | None, place: Place, *, reads_all: bool = False) -> int:
-    """Show memory by queue and state, leaks and other keys.
+    """Show what is using the server's memory.
 
-    A large server is sampled for about 20 s, and the figures then have a 95 % interval.
+    Breaks memory usage down by queue and job state, and includes leaked keys and keys that do not
+    belong to a queue. Large servers are sampled for about 20 seconds. The sizes are then estimates,
+    shown with a 95% confidence interval.
     """
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import memory as measuring
@@ -44,10 +52,13 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
 
     budget = check.Budget() if reads_all else check.Budget(SECONDS)
     with place.opened(output, target, "queues memory", reads_only=True) as (link, name, commands):
-        with step_progress(output) as progress:
+        with step_progress(output, "Measuring memory") as progress:
             report = check.check(link, budget, measure=True, progress=progress)
         if not check.can_measure(link):
-            output.warning("MEMORY USAGE is refused: sizes are estimated from the keys' contents")
+            output.warning(
+                "the server rejected MEMORY USAGE, so sizes are estimated from the contents of "
+                "the keys"
+            )
         with Masters(link) as masters:
             use = measuring.total_use(masters)
     coverage, shares = report.coverage, report.shares
@@ -57,13 +68,20 @@ def memory(output: Output, target: str | None, place: Place, *, reads_all: bool 
         values = {"shares": [_values(share) for share in shares], "coverage": coverage.values()}
         output.value({"target": name, **totals, **scanned, **values})
         return reading_status(coverage)
-    lines = [f"{_size(share):>18}  {share.count:,} {share.what}" for share in shares[:SHOWN]]
+    rows = [(_size(share), f"{share.count:,}", share.what) for share in shares[:SHOWN]]
     if more := shares[SHOWN:]:
-        lines.append(f"{human_bytes(_total(more)):>18}  in {len(more):,} smaller parts")
+        rest = counted(len(more), "smaller category", "smaller categories")
+        rows.append((human_bytes(_total(more)), f"{sum(share.count for share in more):,}", rest))
     if coverage.nodes > 1:
-        name += f" ({coverage.nodes_searched} masters together)"
-    lines.append(f"{name} uses {use}; these keys hold {human_bytes(_total(shares))}")
-    output.text("\n".join([*lines, *_notes(report, commands)]))
+        name += f" (total of {counted(coverage.nodes_searched, 'master')})"
+    output.text(
+        screen.sections(
+            screen.headline(f"{name} is using {use}"),
+            screen.table(("size", "count", "content"), rows, right={"size", "count"}),
+            screen.paragraph(f"Keys account for {human_bytes(_total(shares))} of the used memory."),
+            *_notes(report, commands),
+        )
+    )
     return reading_status(coverage)
 
 
@@ -72,13 +90,15 @@ def _total(shares: "Sequence[MemoryShare]") -> int:
 
 
 def _notes(report: "Report", commands: "Commands") -> "Iterator[str]":
-    if not report.coverage.is_complete:
-        yield f"queues may be missing, or count as other keys: {report.coverage}"
+    yield gap_list("Some queues may be missing, or counted as other keys:", report.coverage.gaps)
     if report.keys_checked < report.keys:
-        yield f"estimated from {report.keys_checked:,} of {report.keys:,} keys; --all measures all"
+        yield screen.paragraph(
+            f"Sizes are estimated from {report.keys_checked:,} of {report.keys:,} keys. "
+            "Use --all to measure every key."
+        )
     if leaked := [share for share in report.shares if share.kind.startswith("leak.")]:
-        size = human_bytes(_total(leaked))
-        yield f"{commands.sturdis('queues check')}\n  explains the {size} that have leaked"
+        purpose = f"Leaked keys use {human_bytes(_total(leaked))}. For details, run:"
+        yield screen.suggestion(purpose, commands.sturdis("queues check"))
 
 
 def _size(share: "MemoryShare") -> str:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from sturdis.cli.shared import completion
 from sturdis.cli.shared.options import (
     ClusterOptions,
     Command,
@@ -36,7 +35,7 @@ release_option = click.option(
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
-    help="Major release of BullMQ, if not detected; of several, the oldest.",
+    help="Major BullMQ version, if it cannot be detected. If you use several, pass the oldest.",
 )
 
 
@@ -91,8 +90,8 @@ class Place:
                 announce(output, server)
             elif server.kind == "replica":
                 output.warning(
-                    f"{server.name} is a replica of {server.replica_of or 'another server'}:"
-                    " its data may lag, and workers connect to the master"
+                    f"{server.name} is a replica of {server.replica_of or 'another server'}. Its "
+                    "data may be out of date, and workers connect to the master"
                 )
             yield server
 
@@ -116,7 +115,7 @@ class Place:
         with (
             self.reached(output, target, *verb, reads_only=reads_only) as server,
             server.link() as link,
-            scripts.allowed(link, f"{server.name} refuses to show its queues"),
+            scripts.allowed(link, f"cannot read the queues on {server.name}"),
         ):
             yield link, server.name, server.commands
 
@@ -145,7 +144,5 @@ def as_place(command: Command) -> Command:
     return gathered
 
 
-queue_argument = click.argument("queue", metavar="QUEUE", shell_complete=completion.queue_names)
-queues_argument = click.argument(
-    "queues", nargs=-1, metavar="[QUEUE…]", shell_complete=completion.queue_names
-)
+queue_argument = click.argument("queue", metavar="QUEUE")
+queues_argument = click.argument("queues", nargs=-1, metavar="[QUEUE…]")

@@ -4,7 +4,7 @@ import click
 
 from sturdis.cli.queues.changes import logged, queue_names
 from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
-from sturdis.cli.shared import completion
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -12,7 +12,12 @@ from sturdis.errors import CHECK_FAILED, OK
 
 
 @click.command("pause", cls=TargetCommand)
-@click.option("--why", default="", metavar="TEXT", help="Reason for the pause.")
+@click.option(
+    "--why",
+    default="",
+    metavar="TEXT",
+    help="Record a reason for the pause, shown in the queue list.",
+)
 @release_option
 @place_options
 @json_option
@@ -26,7 +31,11 @@ def pause(
     queue: str,
     place: Place,
 ) -> None:
-    """Stop workers from fetching jobs; adds still work."""
+    """Pause a queue.
+
+    Workers finish their active jobs, but fetch no new ones until you run `queues resume`.
+    Producers can still add jobs.
+    """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
@@ -37,31 +46,34 @@ def pause(
             log_entry["changed"] = change_rules.pause(link, parsed, why, release)
     if output.json:
         output.value({"target": server, **queue_names(parsed), **log_entry})
-    else:
+    elif log_entry["changed"]:
         # Suggest our own resume: BullMQ 5 loses jobs when it resumes a queue to which BullMQ 6 has
         # added some.
         name = parsed.base if queue.startswith("-") else queue
-        resume = f"{commands.sturdis('queues resume', name)}\n  lets workers go on"
-        output.text(
-            f"paused {parsed}\n{resume}" if log_entry["changed"] else f"{parsed} was paused already"
-        )
+        resume = screen.suggestion("To resume it, run:", commands.sturdis("queues resume", name))
+        output.text(screen.sections(screen.headline(f"Paused {parsed}", "green"), resume))
+    else:
+        output.text(screen.headline(f"{parsed} is already paused"))
 
 
 @click.command("resume", cls=TargetCommand)
-@click.option("--restored", is_flag=True, help="Resume all queues that a restore has paused.")
+@click.option("--restored", is_flag=True, help="Resume all queues that were paused by a restore.")
 @place_options
 @json_option
-@click.argument("queue", metavar="[QUEUE]", required=False, shell_complete=completion.queue_names)
+@click.argument("queue", metavar="[QUEUE]", required=False)
 @click.pass_obj
 def resume(
     output: Output, target: str | None, queue: str | None, place: Place, *, restored: bool = False
 ) -> int:
-    """Let workers fetch the jobs of a paused queue again."""
+    """Resume a paused queue.
+
+    Workers start fetching the queue's jobs again. Pass either a queue or --restored.
+    """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import change_rules
 
     if restored == (queue is not None):
-        raise click.UsageError("Name either a QUEUE or --restored.")
+        raise click.UsageError("Pass either a QUEUE or --restored.")
     if queue is None:
         return _resume_restored(output, target, place)
     parsed = named(queue)
@@ -69,9 +81,13 @@ def resume(
         log_entry: dict[str, object] = {"queue": parsed.base, "changed": False}
         with logged(output, "resume", server, log_entry):
             log_entry["changed"] = change_rules.resume(link, parsed)
-    text = f"resumed {parsed}" if log_entry["changed"] else f"{parsed} was not paused"
+    text = _resumed(parsed) if log_entry["changed"] else screen.headline(f"{parsed} is not paused")
     output.answer({"target": server, **queue_names(parsed), **log_entry}, text)
     return OK
+
+
+def _resumed(queue: object) -> str:
+    return screen.headline(f"Resumed {queue}", "green")
 
 
 def _resume_restored(output: Output, target: str | None, place: Place) -> int:
@@ -98,6 +114,6 @@ def _resume_restored(output: Output, target: str | None, place: Place) -> int:
         output.warning(f"more queues may be paused: {gap}")
     names = [queue_names(queue) | {"db": queue.db or 0} for queue in resumed]
     values = {"target": server, "queues": names, "gaps": [*coverage.gaps]}
-    lines = "\n".join(f"resumed {queue}" for queue in resumed)
-    output.answer(values, lines or "found no queue that a restore has paused")
+    nothing = screen.headline("Found no queues that were paused by a restore")
+    output.answer(values, screen.lines(*map(_resumed, resumed)) or nothing)
     return CHECK_FAILED if coverage.gaps else OK

@@ -6,16 +6,19 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues import check as queue_check
-from sturdis.cli.queues.changes import ChangeOptions, ask, change_options, logged
-from sturdis.cli.queues.coverage import step_progress
+from sturdis.cli.queues.changes import DRY_RUN, ChangeOptions, ask, change_options, logged
+from sturdis.cli.queues.coverage import gap_list, step_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument, release_option
+from sturdis.cli.shared import progress as live_progress
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.options import json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Sequence
     from pathlib import Path
 
     from sturdis.model.commands import Commands
@@ -31,39 +34,41 @@ SHOWN = 12
 @click.option(
     "--lost-jobs",
     type=click.Choice(["requeue", "drop"]),
-    help="Run or delete unfinished jobs that are in no state.",
+    help="Requeue or delete unfinished jobs that are not in any state.",
 )
 @click.option(
     "--failed-jobs",
     type=click.Choice(["relist", "drop"]),
-    help="Put failed jobs that are in no state back into failed, or delete them.",
+    help="Move failed jobs that are missing from the failed set back into it, or delete them.",
 )
 @click.option(
     "--stuck-parents",
     type=click.Choice(["release", "fail"]),
-    help="Run or fail parents whose child has failed or is gone.",
+    help="Run or fail parent jobs that are waiting for a failed or missing child.",
 )
 @click.option(
     "--dead-schedulers",
     type=click.Choice(["restart", "remove"]),
-    help="Add the next job of schedulers that have none, or remove them.",
+    help="Restart or remove schedulers that have no next job.",
 )
 @click.option(
     "--displaced-jobs",
     type=click.Choice(["move"]),
-    help="Move hashes that ioredis's keyPrefix has put under another name.",
+    help="Move job hashes that ioredis's keyPrefix option stored under the wrong prefix.",
 )
 @click.option(
     "--conflicts",
     type=click.Choice(["unlist"]),
-    help="Remove the named queue's ids whose hashes another queue claims too.",
+    help="Remove job IDs from the given queue if another queue also uses their hashes.",
 )
 @click.option(
     "--unproven-keys",
     type=click.Choice(["drop"]),
-    help="Delete the named queues' keys that look like leaks, though nothing proves it.",
+    help="Delete keys in the given queues that look like leaks but may belong to another program.",
 )
-@click.option("--abandoned", is_flag=True, help="Delete the named queues if idle for a week.")
+@click.option(
+    "--abandoned", is_flag=True, help="Delete the given queues if they have been idle for a week."
+)
 @change_options
 @release_option
 @place_options
@@ -80,10 +85,13 @@ def repair(
     release: int | None,
     **choices: Any,
 ) -> int:
-    """Fix what `queues check` finds.
+    """Fix the problems that `queues check` finds.
 
-    Leaks and stale keys are deleted; what happens to jobs is your choice, by an option. Every fix
-    is exported first, and `queues restore` undoes it. Exits with 1 if a problem is left.
+    Deletes leaked and stale keys by default. Fixes that run, fail or delete unfinished jobs each
+    require an option. Every change is saved to a file first, so you can undo the repair with
+    `queues restore`.
+
+    Exit code: 1 if a problem remains.
     """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues.check import run as check
@@ -105,7 +113,7 @@ def repair(
         outcomes = file = None
         if plan.steps and not how.dry_run:
             file = how.file("repair")
-            output.text("\n".join(_plan_lines(server, plan, file)), err=True)
+            output.text(_plan_text(server, plan, file) + "\n", err=True)
             ask(how, "nothing was changed")
             outcomes = _apply(output, checked, plan, file, release=release, at=(server, commands))
             plan = plan._replace(stuck=tuple(repair_effects.stuck_parents(checked, outcomes)))
@@ -119,24 +127,26 @@ def _require_names(chosen: "Choices", queues: "Sequence[str]") -> None:
     if chosen.abandoned and not queues:
         raise errors.UsageError(
             "usage",
-            "--abandoned names no queue",
-            why="a queue is deleted only if it is named",
-            do=f"`{sturdis()} queues check` lists those that look abandoned; add their names",
+            "--abandoned requires a queue name",
+            why="a queue is deleted only if you specify it",
+            do=f"pass the queues to delete. Run `{sturdis()} queues check` to see which queues "
+            "look abandoned",
         )
     if chosen.unproven_keys and not queues:
         raise errors.UsageError(
             "usage",
-            "--unproven-keys names no queue",
-            why="such keys may be those of another program",
-            do=f"`{sturdis()} queues check` lists them; add the queues under which nothing else "
-            "writes",
+            "--unproven-keys requires a queue name",
+            why="these keys may belong to another program",
+            do=f"pass only queues whose prefix no other program writes to. Run `{sturdis()} "
+            "queues check` to list the keys",
         )
     if chosen.conflicts and not queues:
         raise errors.UsageError(
             "usage",
-            "--conflicts names no queue",
-            why="all queues in a conflict would lose their ids",
-            do=f"`{sturdis()} queues check` lists them; add the one whose jobs were overwritten",
+            "--conflicts requires a queue name",
+            why="otherwise the job IDs would be removed from every queue in the conflict",
+            do=f"pass the queue whose jobs were overwritten. Run `{sturdis()} queues check` to "
+            "list the conflicts",
         )
 
 
@@ -154,31 +164,40 @@ def _apply(
 
     server, commands = at
     log_entry: dict[str, object] = {"jobs": 0, "export": file and str(file.absolute())}
+    total = sum(step.problem.count for step in plan.steps)
     with (
-        logged(output, "repair", server, log_entry, f"\n{_undo(commands, file)}" if file else ""),
+        logged(output, "repair", server, log_entry, _undo(commands, file) if file else ""),
         Export(file, server=server, db=checked.masters.entry.db, reason="repair") as export,
-        step_progress(output) as progress,
+        live_progress.task(output, _REPAIRING) as show,
     ):
 
         def record_progress(fixed: int) -> None:
             log_entry["jobs"] = fixed
-            progress(f"fixed {fixed:,}; Ctrl-C ends it safely")
+            show(_REPAIRING, fixed, total, "fixes")
 
         return run(checked, plan, export, release=release, done=record_progress)
 
 
 def _undo(commands: "Commands", file: "Path") -> str:
-    return f"{commands.sturdis('queues restore', str(file.absolute()))}\n  undoes it"
+    restore = commands.sturdis("queues restore", str(file.absolute()))
+    return screen.suggestion("To undo the repair, run:", restore)
 
 
-def _plan_lines(server: str, plan: "Plan", file: "Path | None") -> "Iterator[str]":
-    yield f"repairs in {server}:" if plan.steps else f"nothing to repair in {server}"
-    for step in plan.steps[:SHOWN]:
-        yield f"  {queue_check.headline(step.problem)}: {step.description}"
-    if more := plan.steps[SHOWN:]:
-        yield f"  and {len(more):,} more; --dry-run --json lists all"
-    if file:
-        yield f"Each change is saved in {file} first."
+def _plan_text(server: str, plan: "Plan", file: "Path | None") -> str:
+    if not plan.steps:
+        reason = " automatically" if plan.left else ""
+        return screen.headline(f"Nothing to repair{reason} on {server}")
+    rows = ((queue_check.headline(step.problem), step.description) for step in plan.steps[:SHOWN])
+    more = len(plan.steps[SHOWN:])
+    hidden = f"{counted(more, 'more repair is', 'more repairs are')} not shown."
+    return screen.sections(
+        screen.headline(f"{counted(len(plan.steps), 'repair')} planned on {server}"),
+        screen.table(("problem", "action"), rows),
+        screen.lines(
+            screen.paragraph(f"{hidden} Use --dry-run --json to list all.") if more else "",
+            screen.paragraph(f"Every change will be saved to {file} first.") if file else "",
+        ),
+    )
 
 
 def _show(
@@ -207,12 +226,14 @@ def _show(
             "gaps": report.gaps,
         })  # fmt: skip
         return
-    lines = [*(_plan_lines(server, plan, None) if outcomes is None else _results(outcomes))]
-    lines += [_undo(commands, path) for path in exports]
-    for title, problems in (("not repaired:", plan.left), ("stuck now:", plan.stuck)):
+    parts = [_plan_text(server, plan, None) if outcomes is None else _results(outcomes)]
+    parts += [_undo(commands, path) for path in exports]
+    for title, problems in (("Not repaired:", plan.left), ("Stuck after the repair:", plan.stuck)):
         if problems:
-            lines += ["", title, *queue_check.problem_lines(problems, commands)][:-1]
-    output.text("\n".join([*lines, *(f"incomplete: {gap}" for gap in report.gaps)]))
+            lines = queue_check.problem_lines(problems, commands)
+            parts.append("\n".join((screen.headline(title), *lines)).rstrip())
+    parts.append(gap_list(queue_check.INCOMPLETE, report.gaps))
+    output.text(screen.sections(*parts, DRY_RUN if outcomes is None and plan.steps else ""))
 
 
 def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, object]:
@@ -220,19 +241,33 @@ def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, ob
     return values | {"action": step.description, "fixed": fixed}
 
 
-def _results(outcomes: "Sequence[Outcome]") -> "Iterator[str]":
+def _results(outcomes: "Sequence[Outcome]") -> str:
     total = sum(outcome.step.problem.count for outcome in outcomes)
-    yield f"fixed {sum(outcome.fixed for outcome in outcomes):,} of {total:,}"
-    for outcome in [result for result in outcomes if result.skipped][:SHOWN]:
-        problem = outcome.step.problem
-        why = _WHY_SKIPPED.get(outcome.step.action, "")
-        yield f"  left {outcome.skipped:,} of {problem.kind.value} in {problem.queue}: changed{why}"
+    fixed = sum(outcome.fixed for outcome in outcomes)
+    skipped = [
+        (
+            f"{outcome.skipped:,}",
+            outcome.step.problem.kind.value,
+            str(outcome.step.problem.queue),
+            f"changed since the check{_WHY_SKIPPED.get(outcome.step.action, '')}",
+        )
+        for outcome in outcomes
+        if outcome.skipped
+    ]
+    return screen.sections(
+        screen.headline(
+            f"Fixed {fixed:,} of {counted(total, 'item')}", "yellow" if skipped else "green"
+        ),
+        screen.table(("skipped", "problem", "queue", "reason"), skipped[:SHOWN], right={"skipped"}),
+    )
 
+
+_REPAIRING = "Repairing (Ctrl-C stops safely)"
 
 _WHY_SKIPPED = {
-    "delete": " or in use; if a part is deleted, restore the queue and repair it",
-    "drop": ", or awaited by a parent",
-    "move": ", active, or in a flow",
-    "restart": ", or with neither template nor last job: add them again in the application",
+    "delete": ", or in use (if it was partly deleted, restore the queue and repair it)",
+    "drop": ", or a parent is waiting for it",
+    "move": ", active, or part of a flow",
+    "restart": ", or its template and last job are gone (add it again from your application)",
     "single": ", or active",
 }

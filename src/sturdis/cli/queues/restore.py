@@ -12,7 +12,7 @@ from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import printable, shortened
+from sturdis.text.units import counted, printable, shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -25,13 +25,22 @@ if TYPE_CHECKING:
 @click.option(
     "--new-ids",
     is_flag=True,
-    help="Also restore jobs whose custom or deduplication ids are in use.",
+    help="Also restore jobs whose custom ID or deduplication ID is already in use.",
 )
 @click.option(
-    "--source-db", type=click.IntRange(0), metavar="N", help="Restore only this saved database."
+    "--source-db",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Restore only the queues that were exported from this database.",
 )
-@click.option("--skip-damaged", is_flag=True, help="Restore what a damaged or partial file has.")
-@click.option("--again", is_flag=True, help="Restore jobs even if they may have run since.")
+@click.option(
+    "--skip-damaged",
+    is_flag=True,
+    help="Restore the readable jobs from a damaged or incomplete file.",
+)
+@click.option(
+    "--again", is_flag=True, help="Restore jobs even if they may have run since they were exported."
+)
 @dry_run_option
 @yes_option
 @release_option
@@ -51,11 +60,16 @@ def restore(
     place: Place,
     **options: Any,
 ) -> int:
-    """Restore an export, or undo clean, remove or repair.
+    """Restore jobs from an export file.
 
-    Nothing on the server is overwritten. Each unfinished job is restored once, however often
-    the file is. Queues return to their databases, unless the target names one. Status 1 if an
-    undo could not put something back.
+    FILE is a file written by `queues export`, and may be gzipped. To undo `queues clean`,
+    `queues remove` or `queues repair`, pass the file that the command saved.
+
+    Nothing on the server is overwritten. Each unfinished job is restored only once, even if you
+    restore the same file again. Queues are restored to their original databases, unless the Redis
+    URL selects one.
+
+    Exit code: 1 if a clean, remove or repair could not be fully undone.
     """
     from sturdis.access.bullmq.restore.targets import destinations
     from sturdis.access.bullmq.restore_file import read
@@ -73,7 +87,7 @@ def restore(
         origin = restore_jobs.Origin(
             [*_heading(saved)],
             {"gaps": saved.gaps},
-            [f"note     {line}" for line in (*moves, *_notes(saved, again=again))],
+            [*moves, *_notes(saved, again=again)],
             again=again,
             saved=saved,
             repeat=repeat + " --skip-damaged" * skip_damaged,
@@ -93,14 +107,14 @@ def _typed(options: "Mapping[str, Any]") -> "Iterator[str]":
 def _require_whole(file: Path, saved: "Saved", repeat: str) -> None:
     from sturdis.cli.restore.jobs import SHOWN, numbered_lines
 
-    readable = f"{saved.jobs.total():,} jobs of it can be read"
-    do = f"{repeat} --skip-damaged    puts those back"
+    readable = f"The file contains {counted(saved.jobs.total(), 'readable job')}."
+    do = f"to restore the readable jobs, run:\n  {repeat} --skip-damaged"
     if saved.damaged:
         causes = [f"line {n}: {shortened(escaped(saved.causes[n]))}" for n in saved.damaged[:SHOWN]]
-        what = f"{numbered_lines(saved.damaged)} of {file} cannot be read, so no job was put back"
+        what = f"cannot read {numbered_lines(saved.damaged)} of {file}, so nothing was restored"
         raise UsageError("usage", what, why="\n".join([*causes, readable]), do=do)
     if saved.gaps:
-        what = f"{file} is not a whole export, so no job was put back"
+        what = f"{file} is an incomplete export, so nothing was restored"
         raise UsageError(
             "usage", what, why="\n".join([*map(printable, saved.gaps), readable]), do=do
         )
@@ -113,25 +127,33 @@ def _heading(saved: "Saved") -> "Iterator[str]":
         *([f"at {printable(saved.started)}"] if saved.started else []),
     ]
     if origin:
-        yield f"file     written {' '.join(origin)}"
+        yield f"The file was written {' '.join(origin)}."
 
 
 def _databases(saved: "Saved", destinations: "Mapping[Queue, Queue]", db: int) -> "Iterator[str]":
     moved = {queue.db or 0 for queue, target in destinations.items() if target.db is None} - {db}
     if saved.databases and moved:
-        yield f"the jobs were in database {moved.pop()}, and go into database {db}"
+        yield (
+            f"The jobs were exported from database {moved.pop()}, and will be restored into "
+            f"database {db}."
+        )
     elif not saved.databases and any(target.db is None for target in destinations.values()):
-        yield f"the file does not name its database: the jobs go into database {db}"
+        yield (
+            f"The file does not record a database, so the jobs will be restored into database {db}."
+        )
 
 
 def _notes(saved: "Saved", *, again: bool) -> "Iterator[str]":
     from sturdis.access.bullmq.export_format import STAYS_IN_QUEUE, WHOLE
 
     if WHOLE in saved.reasons:
-        yield "jobs that have finished since the export and are no longer kept will run again"
+        yield "Jobs that finished after the export and were then removed will run again."
     if saved.reasons.intersection(STAYS_IN_QUEUE):
-        fate = "they may run twice" if again else "they are left out, or they would run twice"
-        yield f"retried and promoted jobs were never removed: {fate}"
+        fate = "they may run twice" if again else "they are skipped to avoid running them twice"
+        yield f"Retried and promoted jobs were never removed from the server, so {fate}."
     if saved.is_cut:
-        yield f"the file is cut off: its last job is incomplete; {saved.jobs.total():,} can be read"
-    yield from (f"the export is partial: {printable(gap)}" for gap in saved.gaps)
+        yield (
+            "The file is truncated: its last job is incomplete. It contains "
+            f"{counted(saved.jobs.total(), 'readable job')}."
+        )
+    yield from (f"The export is incomplete: {printable(gap)}" for gap in saved.gaps)

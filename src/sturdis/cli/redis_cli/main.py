@@ -43,16 +43,25 @@ PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
     cls=RedisCliCommand,
     context_settings={"allow_interspersed_args": False, "help_option_names": ["--help"]},
 )
-@click.option("-h", "host", metavar="HOST", help="Host, as in redis-cli; -h alone shows this help.")
 @click.option(
-    "-p", "port", type=click.IntRange(1, 65535), metavar="PORT", help="Port, as in redis-cli."
+    "-h",
+    "host",
+    metavar="HOST",
+    help="Server hostname, as in redis-cli. Without a value, -h shows this help.",
 )
-@click.option("-u", "url", metavar="ADDRESS", help="Address, as in redis-cli.")
+@click.option(
+    "-p",
+    "port",
+    type=click.IntRange(1, 65535),
+    metavar="PORT",
+    help="Server port, as in redis-cli.",
+)
+@click.option("-u", "url", metavar="ADDRESS", help="Server URL, as in redis-cli.")
 @click.option(
     "--db",
     type=click.IntRange(0),
     metavar="N",
-    help="Database, also -n N (default: from the address, or 0).",
+    help="Database number. You can also use -n N, as in redis-cli (default: from the URL, or 0).",
 )
 @place_options
 @json_option
@@ -68,12 +77,13 @@ def command(
     words: tuple[str, ...],
     place: Place,
 ) -> int:
-    """Send a Redis command, or open a prompt.
+    """Run a Redis command, or open an interactive prompt.
 
-    Options go before the COMMAND. Replies are formatted on a terminal and raw in a pipe. Streaming
-    commands (MONITOR, SUBSCRIBE) are refused. The prompt's history omits passwords.
+    Works like redis-cli. Put all options before COMMAND. Replies are formatted on a terminal, and
+    printed raw when piped. Streaming commands such as MONITOR and SUBSCRIBE are not supported.
+    Commands that may contain a password are not saved in the prompt's history.
 
-    Exit status: 1 if the server replies with an error.
+    Exit code: 1 if the server replies with an error.
     """
     if not words and not (is_terminal(sys.stdin) and is_terminal(sys.stdout)):
         raise click.MissingParameter(param_hint="COMMAND…", param_type="argument")
@@ -125,9 +135,10 @@ def _is_read_only(link: "Link", words: "Sequence[str]") -> bool:
 def _warn_of_one_node(output: Output, server: "Reached", words: "Sequence[str]") -> None:
     if server.kind == "cluster" and words[0].lower() in PER_NODE:
         others = [str(master) for master in server.masters if str(master) != server.name]
+        skipped = ", ".join((*others, *server.unreached))
         output.warning(
-            f"{words[0].upper()} covers only the node {server.name} of this Redis Cluster;"
-            f" it leaves out {', '.join((*others, *server.unreached)) or 'no other master'}"
+            f"{words[0].upper()} applies only to node {server.name} of this Redis Cluster"
+            + (f". Not included: {skipped}" if skipped else "")
         )
 
 
@@ -189,9 +200,9 @@ def _refuse_streams(words: "Sequence[str]") -> None:
     if words and not _is_answered_once(words):
         raise UsageError(
             "usage",
-            f"{' '.join(words[:3])} does not get exactly one reply",
-            why="sturdis cli sends one command and prints one reply",
-            do="use redis-cli for it",
+            f"{' '.join(words[:3])} is not supported",
+            why="`sturdis cli` only supports commands that return exactly one reply",
+            do="use redis-cli for this command",
         )
 
 

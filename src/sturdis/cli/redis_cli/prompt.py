@@ -99,7 +99,7 @@ def _split(line: str) -> list[str]:
         return shlex.split(line)
     except ValueError as error:
         raise UsageError(
-            "usage", "the command is not complete", why=str(error), do="close each quote"
+            "usage", "cannot parse the command", why=str(error), do="add the missing closing quote"
         ) from error
 
 

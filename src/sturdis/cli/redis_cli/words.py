@@ -53,9 +53,12 @@ def _refuse_late_target(words: Sequence[str]) -> None:
     if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
         raise UsageError(
             "usage",
-            "an address comes after the Redis command; nothing was sent",
-            why="there it would be one more thing to delete, on the default server",
-            do=f"{sturdis()} cli ADDRESS COMMAND, or if it is a key: {sturdis()} cli -- COMMAND",
+            "the Redis URL must come before the Redis command, so nothing was sent",
+            why="the URL would be treated as another key to delete, on the default server",
+            do="put the URL first:\n"
+            f"  {sturdis()} cli ADDRESS COMMAND\n"
+            "If it really is a key, put -- before the command:\n"
+            f"  {sturdis()} cli -- COMMAND",
         )
 
 
@@ -71,10 +74,12 @@ def _literal(words: Sequence[str], options: set[str]) -> list[str]:
     option = words[naming[0]].partition("=")[0]
     raise UsageError(
         "usage",
-        f"{option} comes after the Redis command; nothing was sent",
-        why="there it would be an argument of the command, not an option of sturdis cli",
-        do=f"{sturdis()} cli {option} … COMMAND, or to send it as an argument: {sturdis()} cli -- "
-        "COMMAND",
+        f"{option} must come before the Redis command, so nothing was sent",
+        why="everything after the command name is sent to Redis as an argument",
+        do="put the option first:\n"
+        f"  {sturdis()} cli {option} … COMMAND\n"
+        "To send it to Redis as an argument, put -- before the command:\n"
+        f"  {sturdis()} cli -- COMMAND",
     )
 
 
@@ -91,9 +96,10 @@ def named_target(
         if host is not None and (not host or is_option(host)):
             raise UsageError(
                 "usage.address",
-                "-h has no host",
-                why="perhaps it came from a variable that is not set",
-                do=f"{sturdis()} cli -h HOST …, or {OPTION} ADDRESS; {sturdis()} cli --help",
+                "-h requires a host",
+                why="the value may have come from an unset shell variable",
+                do=f"pass -h HOST or {OPTION} ADDRESS. To see all options, run:\n"
+                f"  {sturdis()} cli --help",
             )
         named.append(addresses.from_host_and_port(host or "127.0.0.1", str(port or "")))
     if len(named) > 1:

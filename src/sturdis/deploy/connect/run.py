@@ -72,7 +72,12 @@ def find_login(
     notes: tuple[str, ...] = ()
     if server.kind == "replica":
         master = server.replica_of or "another server"
-        notes = (f"{server.name} is a replica of {master}; BullMQ needs the master, or a sentinel",)
+        notes = (
+            (
+                f"{server.name} is a replica of {master}. BullMQ must connect to the master or a "
+                "sentinel"
+            ),
+        )
     return _login(server.address, sentinels=server.sentinels, notes=notes)
 
 
@@ -91,12 +96,12 @@ def _unseen(address: Address, error: SturdisError) -> Login:
     """Return a login that assumes a single server, because the target could not be identified."""
     note = (
         f"{error.what}: {error.why}\n"
-        "This is the connection to a single server; whether it is a sentinel or a Redis Cluster "
-        "is unknown."
+        "The code below assumes a standalone server. Sturdis could not check whether this "
+        "address is a Sentinel or a Redis Cluster node."
     )
     is_refused = isinstance(error, AccessError)
     if is_refused:
-        note += f" Set {PASSWORD_VARIABLE}, or use --password-file, to find out."
+        note += f" To let it check, set {PASSWORD_VARIABLE} or pass --password-file."
     address, notes = _settle_user(address)
     return _login(address, needs_password=is_refused, notes=(note, *notes), is_assumed=True)
 
@@ -106,8 +111,8 @@ def _settle_user(address: Address) -> tuple[Address, tuple[str, ...]]:
     if not address.lone_user or address.password or APPLICATION_PASSWORD_VARIABLE in environ:
         return address.with_lone_word_as_user(), ()
     note = (
-        "the word before the @ may be a password, so it is not printed; "
-        f"if it is the user, put it in {USERNAME_VARIABLE}"
+        "the text before the @ in the URL may be a password, so it is not printed. If it is the "
+        f"username, set it in {USERNAME_VARIABLE}"
     )
     return address, (note,)
 
@@ -122,7 +127,9 @@ def _at_sentinel(resolved: ResolvedTarget, identity: Identity) -> Login:
         is_refused = isinstance(error, AccessError)
         address, notes = _settle_user(resolved.address if is_open else identity.address)
         if not is_refused:
-            notes += (f"{error.what}; whether the master needs a password is unknown",)
+            notes += (
+                f"{error.what}, so Sturdis could not check whether the master requires a password",
+            )
         address = replace(address, db=resolved.address.db)
         return _login(
             address, needs_password=is_refused, sentinels=group, open_sentinels=is_open, notes=notes

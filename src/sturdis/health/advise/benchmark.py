@@ -64,9 +64,9 @@ def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
 def _not_measured(server: Server, why: str) -> ServerError:
     return ServerError(
         "server.exited",
-        f"{server} could not be measured",
-        why=why or "it ended",
-        do="--server PATH, with another one; or leave --measure out",
+        f"cannot benchmark {server}",
+        why=why or "the server exited",
+        do="pass a different server binary with --server PATH, or run without --measure",
     )
 
 

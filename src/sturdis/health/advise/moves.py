@@ -28,42 +28,68 @@ MOVES: Sequence[Move] = (
     Move(
         "a larger server",
         frozenset({"memory", "disk", "connections"}),
-        "more memory, disk or a faster core; more cores hardly help",
-        f"none if `{sturdis()} migrate` moves them. A restart or another plan may empty the "
-        f"server: first `{sturdis()} queues export`, and afterwards `{sturdis()} queues restore`",
-        "memory.limit and storage.size in the spec",
+        "More memory, more disk space or a faster core. Additional cores barely help.",
+        (
+            f"None if you move the jobs with `{sturdis()} migrate`. A restart or a plan change may "
+            f"empty the server, so run `{sturdis()} queues export` first and `{sturdis()} queues "
+            "restore` afterward."
+        ),
+        "Increase memory.limit and storage.size in sturdis.yaml.",
     ),
     Move(
-        "more servers, each with some of the queues",
+        "more servers, with the queues split between them",
         frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-        "one core, and a share of the data, for each",
-        "none, if a queue is drained before its workers and producers change",
-        "one more connection in the application; flows must stay on one server",
+        "Each server adds a core and holds only part of the data.",
+        "None if you drain each queue before you move its workers and producers.",
+        (
+            "Add another connection to your application. All queues of a flow must stay on one "
+            "server."
+        ),
     ),
     Move(
-        "Sentinel, with two replicas",
+        "Sentinel with two replicas",
         frozenset({"restart"}),
-        "a replica takes over in seconds instead of loading; no more jobs a second",
-        "those that no replica had yet, as when the link to them froze before the failure",
-        f"topology: sentinel in the spec, and {sturdis()} apply: three servers and three "
-        "Sentinels; clients keep their address",
+        (
+            "A replica takes over within seconds, without reloading the data. Throughput does not "
+            "increase."
+        ),
+        (
+            "A failover loses jobs that have not reached a replica yet, for example if replication "
+            "stalled before the failure."
+        ),
+        (
+            f"Set `topology: sentinel` in sturdis.yaml and run `{sturdis()} apply`. This deploys "
+            "three servers and three Sentinels. Clients keep the same address."
+        ),
     ),
     Move(
         "Valkey or Redis Cluster",
         frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-        "the same as several servers, at one address",
-        "as with Sentinel, on each of its servers; queues must be drained to get there",
-        "a hash tag in each queue's name, such as {mails}; a flow across queues needs one tag for "
-        "all of them; six servers",
+        "The same as several servers, but behind one address.",
+        "Each shard has the same risk as Sentinel. You must drain the queues to migrate.",
+        (
+            "Run six servers, and add a hash tag such as {mails} to each queue name. All "
+            "queues of a "
+            "flow must share one tag."
+        ),
     ),
     Move(
         "Dragonfly",
         frozenset({"fork"}),
-        "no fork. Not 25 times faster: 0.6 to 1.4 times as many jobs as Redis 7 on 2 cores; what "
-        "many cores bring was not measured",
-        "a kill loses all that were added since the last snapshot, which is a minute at best",
-        f"its operator: {sturdis()} render --as dragonfly; one thread, or a hash tag in each "
-        "queue's name",
+        (
+            "No fork pauses. On 2 cores, it processed 0.6 to 1.4 times as many jobs as "
+            "Redis 7, not "
+            "25 times as many. It was not measured on more cores."
+        ),
+        (
+            "A crash loses all jobs added since the last snapshot. Snapshots are at least a minute "
+            "apart."
+        ),
+        (
+            f"Deploy it with its operator (`{sturdis()} render --as dragonfly`). Use a "
+            "single thread, "
+            "or add a hash tag to each queue name."
+        ),
     ),
 )
 """The ways to scale that `advise` offers. Measurements: docs/move-or-scale.md#alternatives."""
@@ -80,9 +106,13 @@ class Verdict(Struct, frozen=True):
 MORE_MASTERS = Move(
     "more masters",
     frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
-    "one core, and a share of the data, for each; one queue always stays on one master",
-    "none, but a queue's scripts are refused while its slot moves",
-    "add a node, and move the slots of busy queues to it",
+    (
+        "Each master adds a core and holds only part of the data. A single queue always "
+        "stays on one "
+        "master."
+    ),
+    "None, but a queue's scripts are rejected while its hash slot is moving.",
+    "Add a node, and move the hash slots of busy queues to it.",
 )
 """The way to spread the load of a Redis Cluster."""
 
@@ -100,32 +130,45 @@ def judge(
     """Return whether the server has enough headroom, and otherwise what to do first."""
     bottleneck = room.first(found)
     if is_replica:
-        return Verdict(None, "this is a replica: the load of its master is what counts")
+        return Verdict(
+            None, "Cannot estimate capacity: this server is a replica. Measure its master instead."
+        )
     if bottleneck is None or bottleneck.times is None:
-        return Verdict(None, "unknown: the server reports none of the figures")
+        return Verdict(
+            None,
+            "Cannot estimate capacity: the server does not report any of the required metrics.",
+        )
     if coverage.lacks_nodes and bottleneck.times >= COMFORTABLE:
         return Verdict(
-            None, "the masters that answered have headroom, but one of the others may not"
+            None,
+            (
+                "Cannot estimate capacity: the masters that responded have spare capacity, but "
+                "the others could not be measured."
+            ),
         )
     if not load.added and not load.finished:
         among = "" if coverage.is_complete else " in the queues that were found"
         return Verdict(
             None,
-            f"no job was added or finished in {load.seconds:.0f}s{among}, so this says nothing of "
-            "a busy hour: run it in one, or for longer with --seconds",
+            (
+                "Cannot estimate capacity: no jobs were added or finished in "
+                f"{load.seconds:.0f}s{among}. Run the command during a busy period, or measure for "
+                "longer with --seconds."
+            ),
         )
     options = helping(found, is_cluster=coverage.nodes > 1)
     times, names = shown(bottleneck.times), ", or ".join(move.to for move in options)
     if bottleneck.times >= COMFORTABLE:
         return Verdict(
             stay=True,
-            text=f"stay: headroom is {times}, limited by the {bottleneck.name}. "
-            f"When it falls below {COMFORTABLE:.0f}x, scale with {names}",
+            text=f"No need to scale: capacity is {times} the current load (limiting resource: "
+            f"{bottleneck.name}). When it drops below {COMFORTABLE:.0f}x, switch to {names}.",
         )
     return Verdict(
         stay=False,
-        text=f"scale up: headroom is only {times}, limited by the {bottleneck.name}. Apply the "
-        f"tuning above; if that is not enough, scale with {names}",
+        text=f"Time to scale: capacity is only {times} the current load (limiting resource: "
+        f"{bottleneck.name}). Apply any tuning tips first. If that is not enough, switch to "
+        f"{names}.",
     )
 
 

@@ -65,9 +65,9 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
     if first.info.get("run_id") != last.info.get("run_id"):
         raise TargetError(
             "target.lost",
-            f"{address} was restarted while it was measured",
-            why="another process answers now",
-            do="run this again when it is stable",
+            f"{address} restarted during the measurement",
+            why="a different server process is now answering at this address",
+            do="run the command again when the server is stable",
         )
     return Observed(first, last, data_bytes, search.coverage.is_complete, search.coverage)
 

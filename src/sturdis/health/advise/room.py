@@ -98,10 +98,16 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
     if not limit and isinstance(facts.machine, Machine):
         available = facts.machine.memory_limit
         limit = 0 if isinstance(available, Unseen) else available * specs.MAXMEMORY_PERCENT // 100
-        limited_by = f"what {facts.machine.limited_by} leaves for data; no maxmemory is set"
+        limited_by = (
+            f"the part of {facts.machine.limited_by} that is available for data, as maxmemory is "
+            "not set"
+        )
     used = replies.counted_memory(info)
     if not limit or not number("used_memory"):
-        why = f"{human_bytes(used)} are used; no maxmemory is set, and its machine is not visible"
+        why = (
+            f"{human_bytes(used)} used, but maxmemory is not set and the machine's memory size is "
+            "unknown"
+        )
         return Room("memory", None, why)
     empty = number("used_memory_startup")
     evidence = f"{human_bytes(used)} of {human_bytes(limit)} ({limited_by})"
@@ -109,8 +115,11 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
     is_trend = load.falls_behind or load.seconds >= TREND_SECONDS
     if is_trend and load.growth * MONTH > free > 0:
         grown = human_bytes(round(load.growth * load.seconds))
-        evidence += f"; the data grew by {grown} in {lasting(load.seconds)}: full in "
-        evidence += f"{lasting(free / load.growth)} at that rate"
+        evidence += (
+            f". The data grew by {grown} in {lasting(load.seconds)}. At that rate, memory is full "
+            "in "
+        )
+        evidence += lasting(free / load.growth)
     return Room("memory", _ratio(FULL * limit - empty, used - empty), evidence)
 
 
@@ -118,8 +127,8 @@ def _benchmark(load: Workload, benchmark: Benchmark) -> Room:
     microseconds_per_job = 1e6 * benchmark.processor / benchmark.jobs
     data_size = human_bytes(benchmark.data_bytes)
     evidence = (
-        f"{load.finished:.0f} of {benchmark.most:.0f} jobs/s: on this machine {benchmark.server} "
-        f"takes {microseconds_per_job:.0f} µs for a job with {data_size} of data"
+        f"{load.finished:.0f} of {benchmark.most:.0f} jobs/s. On this machine, {benchmark.server} "
+        f"takes {microseconds_per_job:.0f} µs per job with {data_size} of data"
     )
     return Room("benchmark", _ratio(benchmark.most, load.finished), evidence)
 
@@ -128,17 +137,17 @@ def _processor(load: Workload) -> Room:
     if load.processor is None:
         return Room("processor", None, "INFO does not report CPU time")
     used = max(load.processor, load.lasting or 0.0, load.in_scripts)
-    evidence = f"{100 * load.processor:.1f}% of the one core that runs commands"
+    evidence = f"{100 * load.processor:.1f}% of the core that runs commands"
     if load.threads > 1:
-        evidence = f"{100 * load.processor:.1f}% of one core, in {load.threads} threads together"
+        evidence = f"{100 * load.processor:.1f}% of one core, across {load.threads} threads"
     if used == load.lasting:
-        evidence += f"; {100 * used:.1f}% since its start, which counts here"
+        evidence += f" (the estimate uses the average since startup, {100 * used:.1f}%)"
     elif used > load.processor:
-        evidence += f"; scripts took {100 * used:.1f}% of the time"
+        evidence += f" (scripts ran for {100 * used:.1f}% of the time)"
     # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
     least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
     if least < COMFORTABLE <= most:
-        return Room("processor", None, f"{evidence}; INFO does not say how busy each one is")
+        return Room("processor", None, f"{evidence}. INFO does not report the load of each thread")
     return Room("processor", least if least >= COMFORTABLE else most, evidence)
 
 
@@ -146,10 +155,10 @@ def _restart(info: Mapping[str, str], downtime: float) -> Room:
     number = _numbers(info)
     size = number("aof_current_size") or number("used_memory_dataset")
     if not size:
-        return Room("restart", None, "INFO does not say how much a restart loads")
+        return Room("restart", None, "INFO does not report how much data a restart would load")
     seconds = size / LOAD_BYTES_PER_SECOND
-    evidence = f"{human_bytes(size)} load in {lasting(max(1, seconds))} or less"
-    evidence += f", of the {lasting(downtime)} accepted"
+    evidence = f"loading {human_bytes(size)} takes up to {lasting(max(1, seconds))}"
+    evidence += f" (--downtime allows {lasting(downtime)})"
     return Room("restart", _ratio(downtime, seconds), evidence)
 
 
@@ -163,12 +172,12 @@ def _fork(info: Mapping[str, str]) -> Iterator[Room]:
 def _disk(facts: ServerFacts, info: Mapping[str, str]) -> Room:
     number = _numbers(info)
     if info.get("aof_enabled") != "1":
-        return Room("disk", None, "the server keeps no append-only file")
+        return Room("disk", None, "the append-only file is off")
     free = facts.machine.disk_free if isinstance(facts.machine, Machine) else facts.machine
     if not isinstance(free, int):
         return Room("disk", None, free.reason)
     file, data = number("aof_current_size"), number("aof_base_size", "used_memory_dataset")
-    evidence = f"{human_bytes(free)} free beside a file of {human_bytes(file)}"
+    evidence = f"{human_bytes(free)} free, and the append-only file uses {human_bytes(file)}"
     return Room("disk", _ratio(free + file, COPIES * data), evidence)
 
 
@@ -177,7 +186,11 @@ def _clients(info: Mapping[str, str]) -> Room:
     connected, most = number("connected_clients"), number("maxclients", "max_clients")
     if not most:
         return Room("connections", None, "INFO does not report maxclients")
-    return Room("connections", _ratio(FULL * most, connected), f"{connected} of {most}")
+    return Room(
+        "connections",
+        _ratio(FULL * most, connected),
+        f"{connected:,} of {most:,} connections in use",
+    )
 
 
 def _numbers(info: Mapping[str, str]) -> Callable[..., int]:

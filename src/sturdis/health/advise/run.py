@@ -131,7 +131,7 @@ def _observe_masters(reached: Reached, seconds: float) -> tuple[dict[Address, Ob
                     errors[master] = error
         finally:
             ended.set()  # after Ctrl-C, nobody waits out the time
-    failures = [f"{part} cannot be reached ({why})" for part, why in reached.unreached.items()]
+    failures = [f"cannot reach {part} ({why})" for part, why in reached.unreached.items()]
     if not observed:
         raise _not_measured(reached.name, next(iter(errors.values()), None), failures)
     reasons = {master: getattr(error, "why", str(error)) for master, error in errors.items()}
@@ -147,11 +147,11 @@ def _not_measured(
         return error
     if error is None or "CLUSTERDOWN" in str(error):
         why = "; ".join(failures) or str(error)
-        do = f"`{sturdis()} doctor` with the same target says which master is missing"
-        return TargetError("target.cluster", f"no master of {name} can be measured", why=why, do=do)
+        do = f"run `{sturdis()} doctor` on the same server to find the missing master"
+        return TargetError("target.cluster", f"cannot measure any master of {name}", why=why, do=do)
     return TargetError(
         "target.not_allowed",
-        f"{name} does not show its load to this user",
+        f"this user is not allowed to measure the load on {name}",
         why=str(error),
-        do="allow the user INFO, SCAN, and to read the queues' keys",
+        do="grant this user permission to run INFO and SCAN, and to read the queues' keys",
     )

@@ -12,6 +12,7 @@ from sturdis.model.facts import ServerFacts
 from sturdis.model.precautions import saving_first
 from sturdis.model.report import Verdict
 from sturdis.model.spec import Spec
+from sturdis.text.units import counted
 
 ABOUT_SIZE = ("bullmq.retention", "bullmq.events", "keys.expiry")
 """The checks of `verify` that find what fills the memory."""
@@ -65,10 +66,15 @@ def _core(load: Workload) -> Iterator[Tip]:
         return
     yield Tip(
         "processor",
-        f"scripts ran for {100 * load.in_scripts:.0f}% of the time, but the server had a core for "
-        f"only {100 * used:.0f}%: it waits for one",
-        "give it a core of its own: fewer programs on its machine, or a higher CPU limit for its "
-        "pod, or none",
+        (
+            f"the server is waiting for CPU: scripts ran for {100 * load.in_scripts:.0f}% of the "
+            f"time, but the process got only {100 * used:.0f}% of a core"
+        ),
+        (
+            "give the server a dedicated core. Run fewer programs on its machine, or "
+            "raise or remove "
+            "its pod's CPU limit"
+        ),
     )
 
 
@@ -78,10 +84,15 @@ def _workers(load: Workload) -> Iterator[Tip]:
         return
     yield Tip(
         "workers",
-        f"{load.waiting} jobs wait, and {load.added - load.finished:.1f} more arrive a second than "
-        "are finished, while the server has idle CPU: workers are the limit, or their rate limits",
-        "raise `concurrency` where jobs wait for others, such as HTTP; start more worker processes "
-        "where they compute",
+        (
+            f"the backlog of {counted(load.waiting, 'job')} is growing by "
+            f"{load.added - load.finished:.1f} per second while the server has idle CPU, so the "
+            "workers or their rate limits are the bottleneck"
+        ),
+        (
+            "increase `concurrency` for I/O-bound jobs, such as HTTP requests. Start more worker "
+            "processes for CPU-bound jobs"
+        ),
     )
 
 
@@ -92,16 +103,23 @@ def _scripts(load: Workload) -> Iterator[Tip]:
         return
     yield Tip(
         "processor",
-        f"{calls:.0f} scripts a second for {jobs:.1f} jobs that were added or finished",
-        "have fewer workers with a higher `concurrency`, since each idle one asks for jobs; let "
-        "dashboards and exporters count less often",
+        (
+            f"clients run {calls:.0f} scripts per second, but only {jobs:.1f} jobs per second are "
+            "added or finished"
+        ),
+        (
+            "run fewer workers with a higher `concurrency`, because every idle worker polls for "
+            "jobs. Make dashboards and exporters poll less often"
+        ),
     )
 
 
 def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     slow: Sequence[str] = [
-        f"{command.name} takes {command.milliseconds_each:.0f}ms, {command.calls} times in "
-        f"{load.seconds:.0f}s"
+        (
+            f"{command.name} ({command.milliseconds_each:.0f}ms each, "
+            f"{counted(command.calls, 'call')} in {load.seconds:.0f}s)"
+        )
         for command in load.mix
         if command.milliseconds_each >= SLOW_MILLISECONDS and command.name != "info"
     ]
@@ -109,9 +127,12 @@ def _slow(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
         slowlog = facts.commands.redis("slowlog", "get", "10")
         yield Tip(
             "processor",
-            f"all clients wait for slow commands: {'; '.join(slow[:3])}",
-            f"{slowlog}    shows who sends them; use SCAN for KEYS, and add, clean and list "
-            "at most 1,000 jobs at once",
+            f"slow commands are blocking all clients: {', '.join(slow[:3])}",
+            (
+                "use SCAN instead of KEYS, and add, clean or list at most 1,000 jobs at a time. To "
+                "see which clients send the slow commands, run:\n"
+                f"  {slowlog}"
+            ),
         )
 
 
@@ -124,12 +145,13 @@ def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
         return
     do = restarting(
         facts,
-        "set `io-threads 4` in the server's configuration, if its machine has as many free cores; "
-        "what it brings is not known beforehand, and it needs a restart",
+        (
+            "set `io-threads 4` in the server's configuration, if its machine has four free cores. "
+            "This requires a restart, and the gain is hard to predict"
+        ),
     )
     yield Tip(
         "processor",
-        f"{100 * load.system / used:.0f}% of its time goes into reading from clients and writing "
-        "to them",
+        f"{100 * load.system / used:.0f}% of the server's CPU time is spent on network I/O",
         saving_first(do, facts.commands),
     )

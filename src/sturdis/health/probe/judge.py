@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from sturdis.model.bullmq import releases, suggest
 from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
+from sturdis.text.units import capitalized, counted
 
 REFUSALS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
 """Errors by which a server refuses writes, and with them every worker that wants a job."""
@@ -58,23 +59,26 @@ def reason(first: Sample, now: Sample) -> str:
     """Return why the queue's workers may be healthy; empty if nothing explains the wait."""
     queue, waiting = now.snapshot, now.snapshot.waiting
     reasons = (
-        (queue.is_paused, "it is paused"),
-        (not waiting, "no job waits"),
-        (queue.is_limited, f"its rate limit holds {_jobs(waiting)} back"),
-        (now.locked, f"{_jobs(now.locked)} in work, {waiting} waiting"),
-        (now.is_busy, "its worker is connected, and works on a job that has lost its lock"),
-        (now.position != first.position, f"jobs are taken, {waiting} waiting"),
+        (queue.is_paused, "the queue is paused"),
+        (not waiting, "no jobs are waiting"),
+        (queue.is_limited, f"the queue is rate limited, with {counted(waiting, 'job')} waiting"),
+        (now.locked, f"{counted(now.locked, 'job')} active, {waiting:,} waiting"),
+        (
+            now.is_busy,
+            "a worker is connected, and the active job has lost its lock (the worker may be busy)",
+        ),
+        (now.position != first.position, f"jobs are being processed, {waiting:,} waiting"),
     )
     return next((why for applies, why in reasons if applies), "")
 
 
 def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
     """Return the verdict on a queue without keys or workers; it may just not be in use yet."""
-    why = "there is no such queue"
+    why = "queue not found"
     if nearest:
-        why += f"; {suggest.question(nearest)}"
+        why += f". {capitalized(suggest.question(nearest))}"
     elif queue.name.isdecimal() and queue.prefix != "bull":
-        why += f"; to name a server, write redis://{queue.base}"
+        why += f". If this is a server address, write it as redis://{queue.base}"
     return Verdict(queue.base, State.UNKNOWN, why, exists=False, nearest=nearest)
 
 
@@ -91,18 +95,15 @@ def conclude(
         is_stale: Whether the samples are from a replica that has lost its master.
     """
     if is_stale:
-        why = "this replica has lost its master, so it does not see whether jobs are taken"
+        why = "this replica has lost its master, so it cannot show whether jobs are being processed"
         return Verdict(name, State.UNKNOWN, why, exists=True)
     if refused:
         errors = ", ".join(sorted(refused))
-        why = f"the server refuses writes ({errors}), and a restart of workers changes nothing"
+        why = f"the server is rejecting writes ({errors}), so restarting the workers will not help"
         return Verdict(name, State.UNKNOWN, why, exists=True)
-    why = f"{_jobs(last.snapshot.waiting)} waiting, and none was taken in {seconds:.0f}s"
+    waiting = counted(last.snapshot.waiting, "job is", "jobs are")
+    why = f"{waiting} waiting, and no job was picked up in {seconds:.0f}s"
     release = last.snapshot.release
     known = releases.defects(release, by_sentinels=False)
     upgrade = f", and upgrade BullMQ {release} to {known[0].better}" if known else ""
-    return Verdict(name, State.STUCK, f"{why}: restart its workers{upgrade}", exists=True)
-
-
-def _jobs(count: int) -> str:
-    return "1 job" if count == 1 else f"{count} jobs"
+    return Verdict(name, State.STUCK, f"{why}. Restart the workers{upgrade}", exists=True)

@@ -83,9 +83,9 @@ import {{ Queue, Worker }} from 'bullmq'; // {releases}
 const connection = {{
 {place}
   maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
-  retryStrategy: (times = 1) => Math.min(times * 50, {retry}), // BullMQ's waits up to 20 s
-  connectTimeout: {connect}, // a server that has moved may never answer at its old address
-  socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
+  retryStrategy: (times = 1) => Math.min(times * 50, {retry}), // BullMQ's default waits up to 20s
+  connectTimeout: {connect}, // give up quickly on an old address after the server moves
+  socketTimeout: {silent}, // detect dead connections (idle workers block for 10s)
   // {left}
   reconnectOnError: (error = new Error()) => ({is_left} ? 2 : false),
 }};
@@ -93,8 +93,8 @@ const connection = {{
 const queue = new Queue('myqueue', {{ connection }});
 const worker = new Worker('myqueue', async (job) => job.data, {{
   connection,
-  removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
-  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
+  removeOnComplete: {{ count: {completed} }}, // without a limit, completed jobs fill up memory
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both also remove existing jobs
 }});
 worker.on('error', console.error);
 """
@@ -111,36 +111,36 @@ const connection = new Cluster(nodes, {{
   clusterRetryStrategy: (times) => Math.min(times * 50, {retry}),{lookup}
   redisOptions: {{{login}
     maxRetriesPerRequest: null, // workers wait for Redis instead of giving up
-    connectTimeout: {connect}, // a server that has moved may never answer at its old address
-    socketTimeout: {silent}, // a lost node closes no connection; idle workers block for 10 s
+    connectTimeout: {connect}, // give up quickly on an old address after the server moves
+    socketTimeout: {silent}, // detect dead connections (idle workers block for 10s)
   }},
 }});
 
-// The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+// The braces keep a queue's keys in one hash slot. Keep an existing queue's prefix and name.
 const prefix = '{{myqueue}}';
 const queue = new Queue('myqueue', {{ connection, prefix }});
 const worker = new Worker('myqueue', async (job) => job.data, {{
   connection,
   prefix,
-  removeOnComplete: {{ count: {completed} }}, // otherwise all are kept, until memory is full
-  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both remove older jobs, too
+  removeOnComplete: {{ count: {completed} }}, // without a limit, completed jobs fill up memory
+  removeOnFail: {{ age: {failed} * 24 * 3600 }}, // in seconds; both also remove existing jobs
 }});
 worker.on('error', console.error);
 """
 
 KEEP_HOST_NAMES = """
-  dnsLookup: (host, done) => done(null, host), // certificates name hosts, not IP addresses"""
+  dnsLookup: (host, done) => done(null, host), // certificates match hostnames, not IP addresses"""
 
 DIRECTLY = {
-    "releases": "not 6.0.7 to 6.3.2: workers hang after an outage",
-    "left": "if the server has become read-only: reconnect, and send the command again",
+    "releases": "avoid 6.0.7 to 6.3.2: workers hang after an outage",
+    "left": "reconnect and resend the command if the server has become read-only",
     "is_left": "error.message.includes('READONLY')",
 }
 """Parts of `TYPESCRIPT` for one server."""
 
 BY_SENTINELS = {
-    "releases": "5.81.3 or newer, not 6.0.7 to 6.3.2: workers hang",
-    "left": "no longer master, or no replica follows it yet: reconnect, and send it again",
+    "releases": "use 5.81.3+, but not 6.0.7 to 6.3.2 (workers hang)",
+    "left": "reconnect and resend if the server is no longer the master or has no replica yet",
     "is_left": "/READONLY|NOREPLICAS/.test(error.message)",
 }
 """Parts of `TYPESCRIPT` for a master behind Sentinel: docs/workers.md#sentinel."""
@@ -159,7 +159,7 @@ def connection() -> Redis:
 {place}
         decode_responses=True,
         socket_connect_timeout={connect},
-        socket_timeout={silent},  # an idle worker blocks for up to 10 s
+        socket_timeout={silent},  # an idle worker blocks for up to 10s
         socket_keepalive=True,
         retry=Retry(ExponentialBackoff(cap={retry}, base=0.05), retries=-1),
         retry_on_error=[{errors}],
@@ -170,12 +170,12 @@ async def process(job, token):
     return job.data
 
 
-# inside your event loop; each needs its own connection
+# Create these inside your event loop. Each needs its own connection.
 queue = Queue("myqueue", {{"connection": connection()}})
 worker = Worker("myqueue", process, {{
     "connection": connection(),
-    "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
-    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
+    "removeOnComplete": {{"count": {completed}}},  # without a limit, completed jobs fill up memory
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both also remove existing jobs
 }})
 """
 
@@ -193,7 +193,7 @@ def connection() -> RedisCluster:
         ],{login}
         decode_responses=True,
         socket_connect_timeout={connect},
-        socket_timeout={silent},  # an idle worker blocks for up to 10 s
+        socket_timeout={silent},  # an idle worker blocks for up to 10s
         socket_keepalive=True,
         retry=Retry(ExponentialBackoff(cap={retry}, base=0.05), retries=120),  # outlasts a failover
     )
@@ -203,15 +203,15 @@ async def process(job, token):
     return job.data
 
 
-# The braces keep a queue's keys in one slot. A queue that exists must keep its prefix and name.
+# The braces keep a queue's keys in one hash slot. Keep an existing queue's prefix and name.
 prefix = "{{myqueue}}"
-# inside your event loop; each needs its own connection
+# Create these inside your event loop. Each needs its own connection.
 queue = Queue("myqueue", {{"connection": connection(), "prefix": prefix}})
 worker = Worker("myqueue", process, {{
     "connection": connection(),
     "prefix": prefix,
-    "removeOnComplete": {{"count": {completed}}},  # otherwise all are kept, until memory is full
-    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both remove older jobs, too
+    "removeOnComplete": {{"count": {completed}}},  # without a limit, completed jobs fill up memory
+    "removeOnFail": {{"age": {failed} * 24 * 3600}},  # in seconds; both also remove existing jobs
 }})
 """
 
@@ -219,7 +219,7 @@ OF_SENTINELS = """\
 
 class MasterConnection({base}):
     async def send_packed_command(self, *command, **options):
-        await self.connect()  # asks the sentinels; redis-py alone repeats it at the old address
+        await self.connect()  # ask the sentinels, or redis-py retries at the old address
         await super().send_packed_command(*command, **options)
 
 """
@@ -364,7 +364,7 @@ def _python_client(login: Login) -> dict[str, str]:
         "imports": f"from redis.asyncio.sentinel import Sentinel, {base}\n",
         "definitions": OF_SENTINELS.format(base=base),
         "client": _sentinels_in_python(login.sentinels, login),
-        "comment": "asks the sentinels for the next master",
+        "comment": "asks the sentinels for the new master",
         "errors": ", ".join(ERRORS),
     }
 
@@ -428,10 +428,10 @@ def variables(login: Login) -> str:
             name = shell_command(login.sentinels.master_name)
             lines = [f"{SENTINELS_VARIABLE}={login.sentinels}", f"{MASTER_NAME_VARIABLE}={name}"]
         if login.cluster:
-            lines.insert(0, "# a node of a Redis Cluster, which needs a Cluster client")
+            lines.insert(0, "# This is a Redis Cluster node, so you need a Cluster client.")
         if login.needs_password:
             lines.append(
-                f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE has the password'
+                f'{APPLICATION_PASSWORD_VARIABLE}="$(cat FILE)"    # FILE contains the password'
             )
         return "\n".join(lines) + "\n"
     endpoint = {URL_VARIABLE: str(login.address)}

@@ -98,8 +98,8 @@ class Expectations(Struct, frozen=True):
         """Yield a warning for each unknown key."""
         for key in dict.fromkeys(statement.key for statement in self.statements):
             if key not in KEYS:
-                hint = _did_you_mean(key, KEYS) or f"; the keys are {', '.join(KEYS)}"
-                yield f'the expectation "{printable(key)}" is unknown, and has no effect{hint}'
+                hint = _did_you_mean(key, KEYS) or f". Valid keys: {', '.join(KEYS)}"
+                yield f'ignoring the unknown per-queue rule "{printable(key)}"{hint}'
 
     def unknown_queues(self, queues: Collection[Queue]) -> Iterator[str]:
         """Yield a warning for each queue pattern that matches none of `queues`."""
@@ -108,25 +108,28 @@ class Expectations(Struct, frozen=True):
         for name, statement in by_queue.items():
             if not any(map(statement.is_about, queues)):
                 hint = _did_you_mean(name, names)
-                yield f'an expectation names "{printable(name)}", but there is no such queue{hint}'
+                yield (
+                    f'a per-queue rule refers to the queue "{printable(name)}", which does not '
+                    f"exist{hint}"
+                )
 
 
 def _did_you_mean(word: str, words: Collection[str]) -> str:
     close = closest(word, words)
-    return f'; did you mean "{printable(close)}"?' if close else ""
+    return f'. Did you mean "{printable(close)}"?' if close else ""
 
 
 def _statement(text: str) -> Statement:
     """Parse one `QUEUE:KEY=VALUE`; raise `ValueError` with the reason if it is invalid."""
     parts = _WITH_JOB_NAME.fullmatch(text) or _PLAIN.fullmatch(text)
     if parts is None or "://" in text:
-        raise ValueError("it is not of the form QUEUE:KEY=VALUE, such as mails:maxWait=10m")
+        raise ValueError("expected QUEUE:KEY=VALUE, such as mails:maxWait=10m")
     key, value = parts["key"], parts["value"]
     if key in CHOICES:
         if value not in CHOICES[key]:
             raise ValueError(f"{key} must be {' or '.join(CHOICES[key])}")
     elif key in KEYS and not parse_duration(value):
-        raise ValueError(f"{key} must be longer than 0")
+        raise ValueError(f"{key} must be greater than 0")
     return Statement(parts["queue"], key, value, parts["name"])
 
 
@@ -156,8 +159,8 @@ def parse(texts: Iterable[str]) -> Expectations:
     except ValueError as error:
         raise UsageError(
             "usage",
-            "a value of --expect is invalid",
+            "invalid value for --expect",
             why=str(error),
-            do="give one for each expectation: --expect mails:maxWait=10m --expect "
-            "dead-letters:workers=none",
+            do="pass one --expect for each rule, for example --expect mails:maxWait=10m "
+            "--expect dead-letters:workers=none",
         ) from error

@@ -98,4 +98,7 @@ def left_out(groups: Iterable[FailureGroup]) -> str:
 
 def not_read(jobs: int) -> str:
     """Return the remark on failed jobs that are in no group, since they were not read."""
-    return f"not read: {counted(jobs, 'more failed job')}; a retry also takes those with its error"
+    return (
+        f"{counted(jobs, 'more failed job was', 'more failed jobs were')} not read. A retry also "
+        "includes unread jobs with the same error"
+    )

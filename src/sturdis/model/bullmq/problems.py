@@ -112,258 +112,326 @@ class Description(NamedTuple):
 
 
 _REPAIR = "repair {queue}"
-_RELEASE = (f"{_REPAIR} --stuck-parents release", "runs the parents without those children")
-_FAIL = (f"{_REPAIR} --stuck-parents fail", "fails the parents")
-_RETRY = ("retry {related} {children}", "runs these children again; a new check names any others")
-_FOR_EVER = "They stay in waiting-children for ever."
-_SWALLOWS = "An add with one of these ids as its jobId is silently dropped."
+_RELEASE = (f"{_REPAIR} --stuck-parents release", "run the parents without those children")
+_FAIL = (f"{_REPAIR} --stuck-parents fail", "or fail the parents")
+_RETRY = (
+    "retry {related} {children}",
+    "retry these children, then run the check again to find any others",
+)
+_FOR_EVER = "The parents will stay in waiting-children forever."
+_SWALLOWS = "Adding a job with one of these IDs as its jobId is silently ignored."
 _OVERWRITES = (
-    "ioredis's keyPrefix does not apply to job hashes, so queues that differ only in it overwrite"
-    " each other's jobs."
+    "The keyPrefix option of ioredis does not apply to job hashes, so queues that differ only in "
+    "keyPrefix overwrite each other's jobs."
 )
 _IF_NOT_YOURS = (
     "",
-    "only if no other program wrote them, repair this queue with --unproven-keys drop",
+    (
+        "if you are sure that no other program wrote these keys, repair this queue with "
+        "--unproven-keys drop"
+    ),
 )
 OR_IN_BULLMQ = " or, in BullMQ, removeJobScheduler(id)"
 """The part of a cure that does not apply to a queue of Bull."""
 _REMOVE_SCHEDULER = (
     "",
-    f"remove the unwanted ones with queue.removeRepeatableByKey(key){OR_IN_BULLMQ}",
+    f"remove the unwanted schedulers with queue.removeRepeatableByKey(key){OR_IN_BULLMQ}",
 )
 
 DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.KEY_TYPE: Description(
         Severity.JOBS,
-        "{count} key|keys of {queue} has|have the wrong Redis type",
-        "BullMQ's scripts fail with WRONGTYPE. Another program or a jobId has taken the name.",
-        (("", "find what writes the key, then move it away with RENAME"),),
+        "{count} key|keys in {queue} has|have the wrong Redis type",
+        (
+            "BullMQ's scripts fail with WRONGTYPE. Another program or a custom jobId is using the "
+            "key name."
+        ),
+        (("", "find out what writes the key, then move it out of the way with RENAME"),),
     ),
     Kind.JOB_CONFLICT: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} is|are in conflict with another queue over a hash"
-        " under {related}",
-        f"{_OVERWRITES} Which queue's data a hash has is unknown, so it is never moved or removed."
-        " If no client uses keyPrefix, this queue's own hashes are gone.",
         (
-            ("", "replace keyPrefix by BullMQ's own option, prefix: '{prefix}'"),
+            "{count} job|jobs in {queue} conflicts|conflict with another queue over a hash under "
+            "{related}"
+        ),
+        (
+            f"{_OVERWRITES} Sturdis cannot determine which queue a hash belongs to, so it "
+            "never moves "
+            "or deletes it. If no client uses keyPrefix, this queue's own hashes have been lost."
+        ),
+        (
+            ("", "replace keyPrefix with BullMQ's prefix option (prefix: '{prefix}')"),
             (
                 "",
-                "HGETALL shows whose data a hash has; if not this queue's, add its jobs again and:",
+                (
+                    "inspect the hashes with HGETALL. If they contain another queue's "
+                    "data, add this "
+                    "queue's jobs again"
+                ),
             ),
-            (f"{_REPAIR} --conflicts unlist", "removes this queue's ids, and leaves the hashes"),
+            (
+                f"{_REPAIR} --conflicts unlist",
+                "then remove the IDs from this queue, which keeps the hashes",
+            ),
         ),
     ),
     Kind.JOB_SHARED: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} is|are in conflict with {related}, which lists the same"
-        " id|ids and has no hash|hashes",
-        f"{_OVERWRITES} If the other queue's clients use it, these jobs may have its data.",
-        (("check {related}", "shows the other side, and how to end the conflict"),),
+        (
+            "{count} job|jobs in {queue} conflicts|conflict with {related}, which lists the same "
+            "ID|IDs without the hash|hashes"
+        ),
+        (
+            f"{_OVERWRITES} If the other queue's clients use keyPrefix, these jobs may contain its "
+            "data."
+        ),
+        (("check {related}", "check the other queue to see how to resolve the conflict"),),
     ),
     Kind.JOB_DISPLACED: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} is|are intact, but stored under {related}",
+        "{count} job|jobs in {queue} is|are intact, but stored under {related}",
         "The keyPrefix option of ioredis prefixes the lists but not the job hashes, so workers"
         ' fail with "Missing key for job".',
         (
-            ("", "replace keyPrefix by BullMQ's own option, prefix: '{prefix}', and then:"),
-            (f"{_REPAIR} --displaced-jobs move", "moves the hashes beside their lists"),
+            ("", "replace keyPrefix with BullMQ's prefix option (prefix: '{prefix}')"),
+            (f"{_REPAIR} --displaced-jobs move", "then move the hashes to the correct prefix"),
         ),
     ),
     Kind.JOB_MISSING: Description(
         Severity.JOBS,
-        "{count} unfinished job|jobs of {queue} has|have no data",
-        "A worker gets an empty job. The hash may have been deleted, evicted or given an expiry.",
-        ((_REPAIR, "removes the ids; only a backup has the data"),),
+        "{count} unfinished job|jobs in {queue} has|have no data",
+        (
+            "Workers receive an empty job. The job's hash may have been deleted or evicted, or it "
+            "may have expired."
+        ),
+        ((_REPAIR, "remove the IDs (the data can only be recovered from a backup)"),),
     ),
     Kind.JOB_LOST: Description(
         Severity.JOBS,
-        "{count} unfinished job|jobs of {queue} is|are in no state",
-        f"The data is there, but no worker will fetch it. {_SWALLOWS}",
+        "{count} unfinished job|jobs in {queue} is|are not in any state",
+        f"The job data exists, but no worker will fetch it. {_SWALLOWS}",
         (
-            (f"{_REPAIR} --lost-jobs requeue", "runs them"),
-            (f"{_REPAIR} --lost-jobs drop", "deletes them"),
+            (f"{_REPAIR} --lost-jobs requeue", "requeue the jobs"),
+            (f"{_REPAIR} --lost-jobs drop", "or delete them"),
         ),
     ),
     Kind.FAILED_ORPHAN: Description(
         Severity.JOBS,
-        "{count} failed job|jobs of {queue} is|are in no state",
-        f"Their work is not done, and they can be neither listed nor retried. {_SWALLOWS}",
+        "{count} failed job|jobs in {queue} is|are missing from the failed set",
+        f"These jobs never completed, and BullMQ cannot list or retry them. {_SWALLOWS}",
         (
-            (f"{_REPAIR} --failed-jobs relist", "puts them back into failed"),
-            (f"{_REPAIR} --failed-jobs drop", "deletes them"),
+            (f"{_REPAIR} --failed-jobs relist", "move the jobs back to failed"),
+            (f"{_REPAIR} --failed-jobs drop", "or delete them"),
         ),
     ),
     Kind.JOB_STRANDED: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} is|are in the list `paused`, but the queue is not paused",
-        "Workers never look there.",
-        (("resume {queue}", "moves them to the wait list"),),
+        "{count} job|jobs in {queue} is|are in the `paused` list, but the queue is not paused",
+        "Workers never fetch jobs from that list.",
+        (("resume {queue}", "move the jobs to the wait list"),),
     ),
     Kind.JOB_TWICE: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} is|are listed more than once",
-        "Such a job runs twice, or is deleted by retention while it waits.",
-        ((_REPAIR, "keeps one entry of each job that is not active"),),
+        "{count} job|jobs in {queue} is|are listed more than once",
+        "These jobs can run twice, or be removed automatically while they are still waiting.",
+        ((_REPAIR, "remove the duplicate entries (active jobs are skipped)"),),
     ),
     Kind.COUNTER_BEHIND: Description(
         Severity.JOBS,
-        "{count} job|jobs of {queue} has|have an id above the id counter",
-        "The counter was set back or lost, so new jobs will overwrite these.",
-        ((_REPAIR, "raises the counter"),),
+        "{count} job|jobs in {queue} has|have an ID above the queue's ID counter",
+        "The counter was reset or lost, so new jobs will overwrite these jobs.",
+        ((_REPAIR, "raise the counter"),),
     ),
     Kind.CHILD_FAILED: Description(
         Severity.JOBS,
-        "{count} parent|parents in {queue} waits|wait for a child that has failed",
-        f"{_FOR_EVER} failParentOnFailure or ignoreDependencyOnFailure on a child prevents that.",
-        (_RETRY, _RELEASE, _FAIL),
+        "{count} parent|parents in {queue} is|are waiting for a child that has failed",
+        (
+            f"{_FOR_EVER} To prevent this, set failParentOnFailure or ignoreDependencyOnFailure on "
+            "the children."
+        ),
+        (_RETRY, (_RELEASE[0], f"or {_RELEASE[1]}"), _FAIL),
     ),
     Kind.CHILD_GONE: Description(
         Severity.JOBS,
-        "{count} parent|parents in {queue} waits|wait for a child that is gone",
+        "{count} parent|parents in {queue} is|are waiting for a child that no longer exists",
         _FOR_EVER,
         (_RELEASE, _FAIL),
     ),
     Kind.CHILD_COMPLETED: Description(
         Severity.JOBS,
-        "{count} parent|parents in {queue} waits|wait for a child that has completed",
+        "{count} parent|parents in {queue} is|are waiting for a child that has already completed",
         _FOR_EVER,
-        ((_REPAIR, "gives the parents the results"),),
+        ((_REPAIR, "pass the children's results to the parents"),),
     ),
     Kind.NO_CHILDREN: Description(
         Severity.JOBS,
-        "{count} parent|parents in {queue} waits|wait with no pending child",
+        "{count} parent|parents in {queue} is|are waiting, but no children are pending",
         _FOR_EVER,
-        ((_RELEASE[0], "runs the parents"), _FAIL),
+        ((_RELEASE[0], "run the parents"), _FAIL),
     ),
     Kind.PARENT_GONE: Description(
         Severity.JOBS,
         "{count} child|children in {queue} has|have lost its|their parent",
         "The children still run, but nothing uses their results.",
-        (("", "add the flows again if their parents are still needed"),),
+        (("", "if you still need the parents, add the flows again"),),
     ),
     Kind.SCHEDULER_DEAD: Description(
         Severity.JOBS,
-        "{count} scheduler|schedulers of {queue} has|have no next job",
-        "Only its next job makes a scheduler fire again, so it has stopped.",
+        "{count} scheduler|schedulers in {queue} has|have no next job",
+        "Each run schedules the next one, so a scheduler without a next job never fires again.",
         (
-            (f"{_REPAIR} --dead-schedulers restart", "adds the next job, due now if overdue"),
-            (f"{_REPAIR} --dead-schedulers remove", "removes them"),
-            ("", "without its last job, only the application can restart a legacy repeatable"),
+            (
+                f"{_REPAIR} --dead-schedulers restart",
+                "schedule the next job (it runs immediately if it is overdue)",
+            ),
+            (f"{_REPAIR} --dead-schedulers remove", "or remove the schedulers"),
+            (
+                "",
+                (
+                    "if the last job of a legacy repeatable job is gone, add it again from your "
+                    "application"
+                ),
+            ),
         ),
     ),
     Kind.SCHEDULER_OVERDUE: Description(
         Severity.JOBS,
-        "{count} scheduler|schedulers of {queue} is|are overdue",
-        "No worker has fetched the next job, and runs are skipped until one does.",
-        (("show {queue}", "shows the workers and the backlog"),),
+        "{count} scheduler|schedulers in {queue} is|are overdue",
+        "No worker has fetched the next job. Runs are skipped until a worker does.",
+        (("show {queue}", "check the queue's workers and backlog"),),
     ),
     Kind.SCHEDULER_DUPLICATE: Description(
         Severity.JOBS,
-        "{count} schedulers of {queue} have the same name, data and schedule as another",
-        "Their ids are missing, or differ only in a time. The work is done once for each of them.",
+        (
+            "{count} scheduler|schedulers in {queue} has|have the same name, data and schedule as "
+            "another scheduler"
+        ),
+        "Their IDs are missing, or differ only in a timestamp. Each duplicate runs the job again.",
         (_REMOVE_SCHEDULER,),
     ),
     Kind.SCHEDULER_STRAY: Description(
         Severity.JOBS,
-        "{count} delayed job|jobs of {queue} is|are left from a removed or changed scheduler",
-        "Such a job still runs at the old time.",
-        (("remove {queue} {id}", "removes the first of them"),),
+        "{count} delayed job|jobs in {queue} is|are left over from a removed or changed scheduler",
+        "These jobs will still run at the old time.",
+        (("remove {queue} {id}", "remove the jobs, starting with this one"),),
     ),
     Kind.DEDUPLICATION_STALE: Description(
         Severity.JOBS,
-        "{count} deduplication key|keys of {queue} has|have no expiry and no unfinished job",
-        "Every add with that deduplication id is silently dropped.",
-        ((_REPAIR, "deletes the keys"),),
+        "{count} deduplication key|keys in {queue} has|have no expiry and no unfinished job",
+        "Every new job with that deduplication ID is silently ignored.",
+        ((_REPAIR, "delete the keys"),),
     ),
     Kind.FINISHED_ORPHAN: Description(
         Severity.LEAK,
-        "{count} finished job|jobs of {queue} is|are in no state",
-        f"They have run; retention and clean never find them. {_SWALLOWS}",
-        ((_REPAIR, "deletes them"),),
+        "{count} finished job|jobs in {queue} is|are not in any state",
+        (
+            "These jobs have run, but automatic removal and queue.clean() will never delete them. "
+            f"{_SWALLOWS}"
+        ),
+        ((_REPAIR, "delete the leaked jobs"),),
     ),
     Kind.REMNANT: Description(
         Severity.LEAK,
-        "{count} hash|hashes of {queue} is|are left of removed jobs",
+        "{count} hash|hashes in {queue} is|are left over from removed jobs",
         f"Progress, an error or a result was written after the job was removed. {_SWALLOWS}",
-        ((_REPAIR, "deletes them"),),
+        ((_REPAIR, "delete the leftover hashes"),),
     ),
     Kind.JOB_PARTS: Description(
         Severity.LEAK,
-        "{count} removed job|jobs of {queue} still has|have logs or flow keys",
-        "Nothing ever deletes these keys.",
-        ((_REPAIR, "deletes them"),),
+        "{count} removed job|jobs in {queue} still has|have logs or flow keys",
+        "BullMQ never deletes these keys.",
+        ((_REPAIR, "delete the leftover keys"),),
     ),
     Kind.DANGLING: Description(
         Severity.LEAK,
-        "{count} finished job|jobs of {queue} is|are listed without data",
-        "Counts are too high, and getJobs returns empty entries.",
-        ((_REPAIR, "removes the ids"),),
+        "{count} finished job|jobs in {queue} is|are listed without data",
+        "Job counts are too high, and getJobs() returns empty entries.",
+        ((_REPAIR, "remove the IDs"),),
     ),
     Kind.QUEUE_REMAINS: Description(
         Severity.LEAK,
-        "{count} key|keys is|are left of {queue}, which is no longer a queue",
-        "Nothing ever deletes these keys.",
-        ((_REPAIR, "checks and repairs them like those of a queue"),),
+        "{count} key|keys is|are left over from the deleted queue {queue}",
+        "BullMQ never deletes these keys.",
+        ((_REPAIR, "check and repair the leftover keys"),),
     ),
     Kind.SCHEDULER_SIMILAR: Description(
         Severity.NOTE,
-        "{count} repeatables of {queue} have the same name and data, on different schedules",
-        "Changing the schedule of a repeatable adds a new one, and the old one keeps firing.",
+        (
+            "{count} repeatable job|jobs in {queue} has|have the same name and data, but different "
+            "schedules"
+        ),
+        "Changing the schedule of a repeatable job adds a new one, and the old one keeps firing.",
         (_REMOVE_SCHEDULER,),
     ),
     Kind.SCHEDULER_RANDOM_IDS: Description(
         Severity.NOTE,
-        "{count} schedulers of {queue} differ only in an id with a UUID",
-        "That is right if each id stands for something, such as a tenant. If the application makes"
-        " a new id at each start, the work is done once for every start.",
+        "{count} schedulers in {queue} differ only by a UUID in their IDs",
+        (
+            "This is fine if each ID identifies something, such as a tenant. If your application "
+            "generates a new ID on every start, each start adds a duplicate scheduler."
+        ),
         (),
     ),
     Kind.SCHEDULER_ENDING: Description(
         Severity.NOTE,
-        "{count} scheduler|schedulers of {queue} has|have no next job, and an end date ahead",
-        "That is right only if the pattern has no further match before that date.",
-        (("", "upsert it again if it should still fire"),),
+        (
+            "{count} scheduler|schedulers in {queue} has|have no next job, although the "
+            "end date is "
+            "in the future"
+        ),
+        "This is expected only if the cron pattern does not match again before that date.",
+        (("", "if the scheduler should still fire, upsert it again"),),
     ),
     Kind.SCHEDULER_STOPPED: Description(
         Severity.NOTE,
-        "{count} scheduler|schedulers of {queue} has|have no next job, perhaps by a limit",
-        "Only the last job had its `limit`, if any, so it is unknown whether that was planned. A"
-        " restart would lose the limit, so repair leaves them.",
-        (("", "add it again in the application if it should still fire"),),
+        (
+            "{count} scheduler|schedulers in {queue} has|have no next job, possibly "
+            "because a limit "
+            "was reached"
+        ),
+        (
+            "The `limit` option was stored only on the last job, so Sturdis cannot "
+            "determine whether "
+            "the stop was planned. Restarting would lose the limit, so `queues repair` skips these "
+            "schedulers."
+        ),
+        (("", "if the scheduler should still fire, add it again from your application"),),
     ),
     Kind.JOB_GROUPED: Description(
         Severity.NOTE,
-        "{count} unfinished job|jobs of {queue} is|are in groups of BullMQ Pro",
-        "Sturdis does not understand groups, so it cannot tell whether these jobs will run.",
-        (("", "queue.getGroups() shows the status of each group"),),
+        "{count} unfinished job|jobs in {queue} is|are in BullMQ Pro groups",
+        "Sturdis does not support groups, so it cannot check whether these jobs will run.",
+        (("", "call queue.getGroups() to see the status of each group"),),
     ),
     Kind.DEDUPLICATION_UNPROVEN: Description(
         Severity.NOTE,
-        "{count} key|keys under {queue} may be left of deduplicated jobs",
-        "Nothing in the queue shows that a job wrote them. If one did, adds with that"
-        " deduplication id are dropped.",
+        "{count} key|keys under {queue} may be left over from deduplicated jobs",
+        (
+            "There is no evidence that BullMQ wrote these keys. If it did, new jobs with the same "
+            "deduplication ID are ignored."
+        ),
         (_IF_NOT_YOURS,),
     ),
     Kind.UNPROVEN: Description(
         Severity.NOTE,
-        "{count} name|names under {queue} has|have keys like those of a removed job",
-        "Nothing in the queue shows that a job had such an id, so they may be another program's."
-        " Where such a name is a hash, an add with it as its jobId is silently dropped.",
+        "{count} ID|IDs under {queue} has|have keys that look like leftovers of a removed job",
+        (
+            "There is no evidence that a job ever had these IDs, so the keys may belong to another "
+            "program. If such a key is a hash, adding a job with that jobId is silently ignored."
+        ),
         (_IF_NOT_YOURS,),
     ),
     Kind.UNKNOWN_KEYS: Description(
         Severity.NOTE,
-        "{count} key|keys under {queue} is|are unknown to Sturdis",
-        "BullMQ Pro, a fork or another program wrote them. Sturdis never changes them.",
+        "{count} key|keys under {queue} is|are not recognized",
+        "BullMQ Pro, a fork or another program wrote these keys. Sturdis never changes them.",
         (),
     ),
     Kind.QUEUE_ABANDONED: Description(
         Severity.NOTE,
         "{queue} looks abandoned",
-        "Its keys never expire.",
-        ((f"{_REPAIR} --abandoned", "exports the queue and deletes it"),),
+        "The queue's keys never expire, so they keep using memory.",
+        ((f"{_REPAIR} --abandoned", "export the queue and delete it"),),
     ),
 }
 
@@ -414,8 +482,8 @@ class Problem(Struct, frozen=True):
     def cure(self) -> tuple[Cure, ...]:
         """The suggested fixes, with queue names and job ids filled in."""
         values = {
-            "{queue}": [_argument(self.queue)],
-            "{related}": [_argument(self.related or self.queue)],
+            "{queue}": [queue_argument(self.queue)],
+            "{related}": [queue_argument(self.related or self.queue)],
             "{id}": literally([self.first or next(iter(self.examples), "")]),
             "{children}": literally(self.children),
         }
@@ -428,7 +496,7 @@ class Problem(Struct, frozen=True):
         return tuple(cures)
 
 
-def _argument(queue: Queue) -> str:
+def queue_argument(queue: Queue) -> str:
     """Return the shortest name of a queue that cannot be taken for an option."""
     short = queue.base.removeprefix("bull:")
     return queue.base if ":" in short or is_misread(short) else short

@@ -248,7 +248,7 @@ def pause_of(field: Reply) -> Pause | None:
 def paused_by(field: Reply) -> str:
     """Describe the pause recorded in `PAUSE_FIELD` in one line; empty if there is none."""
     if isinstance(field, bytes) and formats.version_of(field) > formats.FIRST:
-        return "by a newer Sturdis; upgrade to read its note"
+        return "by a newer version of Sturdis (upgrade to see the reason)"
     return str(pause_of(field) or "")
 
 
@@ -263,17 +263,17 @@ def named(name: str) -> Queue:
     if has_scheme(name):
         raise UsageError(
             "usage",
-            "the address of a server stands in the place of a queue",
-            why="it begins with a Redis scheme",
-            do="name it as the target: --target ADDRESS",
+            "expected a queue name, but got a Redis URL",
+            why="the argument starts with a URL scheme such as redis://",
+            do="pass the URL with --target",
         )
     prefix, colon, rest = name.rpartition(":")
     if not rest:
         raise UsageError(
             "usage",
-            "the name of a queue is empty",
-            why="perhaps it came from a variable that is not set",
-            do=f"{sturdis()} queues    lists the queues",
+            "the queue name is empty",
+            why="the value may have come from an unset shell variable",
+            do=f"pass a queue name. To list the queues, run:\n  {sturdis()} queues",
         )
     return Queue(prefix if colon else "bull", rest)
 

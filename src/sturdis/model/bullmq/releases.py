@@ -45,13 +45,14 @@ class Defect(Struct, frozen=True):
     symptom: Symptom = Symptom.STOPPED
 
 
-_RESET = "after a connection was reset, workers may never fetch a job again"
-_SENTINELS = "after Sentinels did not answer for a moment, workers may never fetch a job again"
+_RESET = "after a connection reset, workers may stop fetching jobs permanently"
+_SENTINELS = "after a brief Sentinel outage, workers may stop fetching jobs permanently"
 
 DEFECTS: Sequence[Defect] = (
     Defect(
         (6, 0, 7), (6, 3, 3), "6.3.3",
-        "after Redis was away for more than 6s, workers never fetch a job again", "bullmq#4585",
+        "after a Redis outage of more than 6s, workers stop fetching jobs permanently",
+        "bullmq#4585",
     ),
     Defect((6, 0, 0), (6, 0, 7), "6.3.3", _RESET, "bullmq#4479"),
     Defect((5, 81, 3), (5, 81, 5), "5.81.5", _RESET, "bullmq#4479"),
@@ -79,35 +80,36 @@ HEALS_DEDUPLICATION = (6, 3, 7)
 
 OF_BULLMQ = _table(
     (Symptom.NOT_RESUMED, (5, 40, 1), (5, 73, 5), "bullmq#3971",
-     "worker.resume() does nothing soon after worker.pause(true)"),
+     "worker.resume() has no effect when called soon after worker.pause(true)"),
     (Symptom.IDLE_IN_CLUSTER, (5, 66, 3), (5, 77, 5), "bullmq#4151",
-     "the reading connection to a Redis Cluster may hang after a disconnect"),
+     "a worker's blocking connection to a Redis Cluster may hang after a disconnect"),
     (Symptom.OVERDUE, (5, 4, 1), (5, 7, 1), "bullmq#2466",
-     "on Redis before 7.0.8, a worker that waits for a delayed job may block for ever"),
+     "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever"),
     (Symptom.BEHIND_LONG_JOB, (4, 14, 0), (5, 53, 3), "bullmq#3289",
-     "a worker that has met its rate limit fetches nothing until its active jobs have ended"),
+     "a worker that hits its rate limit fetches no jobs until its active jobs have finished"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 1), "BullMQ 5.34.1",
-     "a scheduler's job that is retried adds a second next job"),
+     "retrying a scheduler's job schedules the next job twice"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 6), "bullmq#2991",
-     "upserts in quick succession each leave a job"),
+     "several upserts in quick succession each leave a delayed job behind"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 9), "bullmq#3001",
-     "the job of a replaced schedule goes on adding next jobs"),
+     "a replaced schedule keeps creating jobs"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 53, 1), "bullmq#3262",
      "an upsert may leave the scheduler's previous job in place"),
     (Symptom.DEAD_SCHEDULER, (5, 12, 13), (5, 13, 2), "bullmq#2778",
-     "adding a repeatable again may delete its next job"),
+     "adding a repeatable job again may delete its next run"),
     (Symptom.DEAD_SCHEDULER, SCHEDULERS, (5, 58, 8), "bullmq#3446",
-     "an upsert adds no job if an active or finished one has the id of the next"),
+     "an upsert schedules nothing if an active or finished job already has the next job's ID"),
     (Symptom.UNLISTED_NEXT_JOB, SCHEDULERS, (5, 53, 1), "bullmq#3272",
-     "an upsert unlists the next job but keeps its hash, which can stop the scheduler"),
+     ("an upsert removes the next job from the queue but keeps its hash, which can stop the "
+"scheduler")),
     (Symptom.PARENT_NOT_FAILED, (5, 0, 0), (5, 42, 0), "bullmq#3098",
-     "failParentOnFailure misses a parent that is not yet in waiting-children"),
+     "failParentOnFailure does not fail a parent that is not yet in waiting-children"),
     (Symptom.PARENT_NOT_RELEASED, (4, 4, 0), (5, 12, 6), "bullmq#2708",
-     "removeDependencyOnFailure misses a child that fails by stalling"),
+     "removeDependencyOnFailure is ignored when a child fails by stalling"),
     (Symptom.UNLISTED, (5, 66, 6), (5, 70, 2), "bullmq#3853",
-     "removal by age takes jobs off their list, and leaves their data"),
+     "removing jobs by age deletes their IDs but leaves their data behind"),
     (Symptom.DEDUPLICATED, (5, 17, 0), HEALS_DEDUPLICATION, "BullMQ 6.3.7",
-     "a deduplication key whose job was lost stays for ever"),
+     "a deduplication key is never removed if its job is lost"),
 )  # fmt: skip
 
 

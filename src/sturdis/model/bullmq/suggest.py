@@ -32,4 +32,4 @@ def question(queue: Queue) -> str:
     name = printable(queue.name if queue.prefix == "bull" else queue.base)
     if queue.db is None:
         return f"did you mean {name}?"
-    return f"did you mean {name} in database {queue.db} (add /{queue.db} to the address)?"
+    return f"did you mean {name} in database {queue.db} (add /{queue.db} to the URL)?"

@@ -138,7 +138,7 @@ class DatabaseCheck:
         def step(more: int) -> None:
             nonlocal entries
             entries += more
-            progress(f"reading states: {entries:,} jobs")
+            progress(f"reading job IDs: {entries:,}")
 
         exists = ask(self.link, [("EXISTS", queue.key("repeat")) for queue in self.chosen])
         pairs = zip(self.chosen.items(), exists, strict=True)
@@ -176,7 +176,7 @@ class DatabaseCheck:
                 return
             self.census.add(keys, measure_outside=self.measure and self.is_whole)
             self.scanned += len(keys)
-            progress(f"checked {self.scanned:,} of {max(self.total, self.scanned):,} keys")
+            progress(f"checking keys: {self.scanned:,} of {max(self.total, self.scanned):,}")
             inspection_cost = SUSPECT_COST * self.census.suspects / max(1, self.scanned)
             seconds = (time.monotonic() - began) * (1 + inspection_cost)
             is_spent = self.scanned >= budget.keys or seconds > budget.seconds / 2
@@ -210,7 +210,10 @@ class DatabaseCheck:
                         findings, checked.is_covered = [], False
                     finding_count += self.index.record(round_, queue, topic, findings)
                     inspected += len(names)
-                    progress(f"{'confirming' if round_ else 'inspecting'} suspects: {inspected:,}")
+                    progress(
+                        f"{'confirming' if round_ else 'inspecting'} possible problems: "
+                        f"{inspected:,}"
+                    )
         return finding_count
 
     def _findings(

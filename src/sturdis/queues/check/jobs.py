@@ -174,7 +174,10 @@ def _key_prefix_hint(checked: CheckedQueue) -> str:
     """Return a hint that `keyPrefix` may explain a missing hash; empty if it cannot."""
     for name, rivals in checked.rivals.items():
         if name != checked.queue and any(rival.queue == name for rival in rivals):
-            return f" (with ioredis's keyPrefix, it was under {name}, which may have removed it)"
+            return (
+                f" (if a client uses ioredis's keyPrefix, the hash was stored under {name}, which "
+                "may have removed it)"
+            )
     return ""
 
 
@@ -217,7 +220,7 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
         if job.rival:
             where += f", and {job.rival} lists it too"
         elif job.displaced_to:
-            where += f", and its hash is under {job.displaced_to}"
+            where += f", and its hash is stored under {job.displaced_to}"
         elif not job.is_job:
             where += ", but has no job hash"
         return where
@@ -229,7 +232,7 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
         started = f", and last started {ago(fields.processedOn)}" if fields.processedOn else ""
         return f"it was added {ago(fields.timestamp)}{started}"
     names = sorted(map(text, job.names)) or job.parts
-    return f"it has only {', '.join(names)}"
+    return f"it contains only {', '.join(names)}"
 
 
 def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Finding]:
@@ -240,4 +243,6 @@ def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Fi
     replies = ask(checked.link, [("HGET", key(job), "opts") for job in above])
     for job, options in zip(above, replies, strict=True):
         if isinstance(options, bytes) and b'"jobId"' not in options:
-            yield Finding(Kind.COUNTER_BEHIND, job, evidence=f"the counter is at {count(counter)}")
+            yield Finding(
+                Kind.COUNTER_BEHIND, job, evidence=f"the ID counter is at {count(counter)}"
+            )

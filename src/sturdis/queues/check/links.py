@@ -48,7 +48,9 @@ def inspect_parents(
     ):
         if not isinstance(added, bytes):
             continue  # reported as a job without data
-        evidence = f"it waits for {printable(text(child))}" if child else "it has no dependencies"
+        evidence = (
+            f"it is waiting for {printable(text(child))}" if child else "it has no dependencies"
+        )
         if kind is Kind.CHILD_FAILED and isinstance(reason, bytes):
             evidence += f", which failed: {printable(error_line(text(reason)))}"
         place = owners.locate(child)
@@ -196,10 +198,10 @@ def _why_dead(scheduler: Scheduler, last: ScheduledJob | None, now_ms: int) -> s
     span = lasting(abs(now_ms - scheduler.due_ms) / 1000)
     due = f"due in {span}" if scheduler.due_ms > now_ms else f"that was due {span} ago"
     if last:
-        return f"the job {due} has finished without adding the next"
+        return f"the job {due} finished without scheduling the next run"
     if scheduler.has_run:
-        return f"the job {due} has run, and was removed"
-    never = "never ran, and " if scheduler.has_run is False else ""
+        return f"the job {due} ran and was removed"
+    never = "never ran and " if scheduler.has_run is False else ""
     return f"the job {due} {never}does not exist"
 
 

@@ -30,15 +30,15 @@ MOVING = "moving"
 
 _SHARES = {
     OTHER: "locks, schedulers and other keys",
-    MOVING: "jobs in an undetermined state",
-    Kind.JOB_LOST.value: "unfinished jobs in no state",
-    Kind.FAILED_ORPHAN.value: "failed jobs in no state",
+    MOVING: "jobs whose state could not be determined",
+    Kind.JOB_LOST.value: "orphaned unfinished jobs",
+    Kind.FAILED_ORPHAN.value: "orphaned failed jobs",
     Kind.FINISHED_ORPHAN.value: "leaked finished jobs",
-    Kind.REMNANT.value: "leaked remnants of jobs",
+    Kind.REMNANT.value: "leaked data of removed jobs",
     Kind.JOB_PARTS.value: "leaked logs and flow keys",
     Kind.QUEUE_REMAINS.value: "leftover keys",
     Kind.JOB_GROUPED.value: "jobs in BullMQ Pro groups",
-    Kind.UNPROVEN.value: "keys that no job is known to have had",
+    Kind.UNPROVEN.value: "keys that belong to no known job",
     Kind.UNKNOWN_KEYS.value: "unknown keys",
 }
 _STATE_OF = {state.part.encode(): state.name for state in STATES}
@@ -134,7 +134,7 @@ def _abandoned(check: DatabaseCheck, connected: Sequence[WorkerConnection]) -> I
             last_ms = max(last_ms, count(check.link.call("HGET", queue.key(newest), "timestamp")))
         if last_ms and now_ms - last_ms >= ABANDONED_MS:
             span = lasting((now_ms - last_ms) / 1000)
-            evidence = f"no worker is connected, and its last activity was {span} ago"
+            evidence = f"no worker is connected, and the last activity was {span} ago"
             yield Problem(Kind.QUEUE_ABANDONED, queue, 1, evidence=evidence)
 
 
@@ -167,7 +167,7 @@ def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
         name = _kind_of_remains(check, queue).value if queue in leftover else MOVING
         yield _share(queue, name, tally, fraction)
     for prefix, tally in check.census.outside.items():
-        shown = {b"": "without a colon", b"*": "with rarer prefixes"}.get(prefix)
+        shown = {b"": "without a colon", b"*": "with less common prefixes"}.get(prefix)
         what = f"other keys {shown or printable(text(prefix)) + '*'}"
         yield replace(_share(None, "keys", tally, fraction), what=what)
 
@@ -189,7 +189,7 @@ def _share(queue: Queue | None, kind: str, tally: Tally, fraction: float) -> Mem
     error = NORMAL * math.sqrt(tally.squares * (1 - fraction)) / fraction
     number, size = round(tally.count / fraction), round(tally.size / fraction)
     return MemoryShare(
-        f"{what} of {queue}", queue, kind, number, size, round(error), tally.children
+        f"{what} in {queue}", queue, kind, number, size, round(error), tally.children
     )
 
 

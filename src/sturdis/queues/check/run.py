@@ -26,6 +26,7 @@ from sturdis.queues.check import index as check_index
 from sturdis.queues.check.database import LAST_ROUND, Budget, DatabaseCheck, Progress
 from sturdis.queues.check.index import Finding, Index
 from sturdis.queues.check.report import merge_shares, problems_of, shares_of
+from sturdis.text.units import counted
 
 __all__ = ["Budget", "Checked", "Report", "can_measure", "check", "checking"]
 
@@ -63,8 +64,9 @@ class Report(Struct, frozen=True):
         if self.keys_checked < self.keys:
             gaps.append(f"only {self.keys_checked:,} of {self.keys:,} keys were checked")
         if self.partial:
-            more = f" and {len(self.partial) - 1:,} more queues" if self.partial[1:] else ""
-            gaps.append(f"the states of {self.partial[0]}{more} were not read to their ends")
+            others = counted(len(self.partial) - 1, "other queue")
+            more = f" and {others}" if self.partial[1:] else ""
+            gaps.append(f"the job lists of {self.partial[0]}{more} were only partly read")
         return tuple(gaps)
 
     @property

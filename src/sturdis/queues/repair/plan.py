@@ -50,19 +50,19 @@ class Plan(NamedTuple):
 
 
 _DESCRIPTIONS: Mapping[Action, str] = {
-    "collect": "pass on the results",
+    "collect": "pass the results to the parents",
     "delete": "export and delete the queue",
     "drop": "delete",
     "fail": "fail",
     "forget": "delete",
-    "move": "move beside the lists",
-    "raise": "raise the counter",
-    "release": "stop waiting",
-    "relist": "put back into failed",
-    "requeue": "enqueue again",
-    "restart": "add the next job; a `limit` is lost if the release has not stored it",
-    "single": "keep one entry",
-    "unlist": "remove the ids",
+    "move": "move the hashes into the queue",
+    "raise": "raise the ID counter",
+    "release": "run the parents",
+    "relist": "move back to failed",
+    "requeue": "requeue",
+    "restart": "schedule the next job (a `limit` is lost if BullMQ did not store it)",
+    "single": "remove the duplicate entries",
+    "unlist": "remove the IDs",
     "unschedule": "remove",
 }
 

@@ -13,7 +13,7 @@ from sturdis.model.bullmq.text import escaped
 from sturdis.queues.repair.run import cases_per_script
 
 _WHY_NOT = dict.fromkeys(
-    ("drop", "forget", "move", "unlist", "unschedule"), "its keys were written since"
+    ("drop", "forget", "move", "unlist", "unschedule"), "its keys have changed since the repair"
 )
 
 
@@ -46,8 +46,12 @@ def undo(
                 for fix, has_written, is_whole in zip(batch, flags, flags, strict=True):
                     undone += has_written and is_whole
                     if not is_whole and failed is not None:
-                        why = _WHY_NOT.get(action, "the job has run since, or is gone")
-                        failed.append(f"{action} of {escaped(fix.id)} in {target.queue}: {why}")
+                        why = _WHY_NOT.get(
+                            action, "the job has run or was removed since the repair"
+                        )
+                        failed.append(
+                            f"cannot undo {action} of {escaped(fix.id)} in {target.queue}: {why}"
+                        )
     return undone
 
 

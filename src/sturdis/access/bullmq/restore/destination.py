@@ -179,9 +179,11 @@ class Destination(Struct, frozen=True):
         with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         if isinstance(reply, ErrorReply):
-            error = scripts.refused(self.link, f"put back jobs of {self.queue}", self.queue, reply)
+            error = scripts.refused(self.link, f"restore jobs into {self.queue}", self.queue, reply)
             if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
-                error.do = "raise maxmemory, then run this again: it goes on where it ended"
+                error.do = (
+                    "increase maxmemory, then run the command again to continue where it stopped"
+                )
             raise error
         return reply
 

@@ -38,18 +38,19 @@ def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict
     if source_db is not None and not chosen:
         raise UsageError(
             "usage",
-            f"the file has no queue of database {source_db}",
-            why=f"its databases are: {numbers}",
-            do="name one of those with --source-db",
+            f"the file contains no queues from database {source_db}",
+            why=f"the file contains these databases: {numbers}",
+            do="pass one of these numbers to --source-db",
         )
     if not ((link.is_of_db or link.db) and (saved.databases or source_db is not None)):
         return {queue: queue for queue in chosen}
     if len({queue.db for queue in chosen}) > 1:
         raise UsageError(
             "usage",
-            f"the file has queues of several databases, and the target names database {link.db}",
-            why=f"those of the databases {numbers} would be mixed",
-            do="leave the database out of the target, or choose one with --source-db N",
+            f"the file contains several databases, but the Redis URL selects database {link.db}",
+            why=f"queues from databases {numbers} would be mixed together",
+            do="remove the database number from the URL, or restore one database with "
+            "--source-db N",
         )
     return {queue: Queue(queue.prefix, queue.name) for queue in chosen}
 
@@ -85,20 +86,23 @@ def _release(link: Link, queue: Queue, source: Queue, saved: Saved, asked: int) 
     if release > releases.NEWEST:
         raise UsageError(
             "usage",
-            f"the jobs of {queue} are of BullMQ {release}, which Sturdis does not restore",
-            why=f"it knows the keys of Bull and of BullMQ 3 to {releases.NEWEST}",
-            do="upgrade Sturdis, and run the command again",
+            f"cannot restore the jobs in {queue}: BullMQ {release} is not supported",
+            why=f"Sturdis supports Bull and BullMQ 3 to {releases.NEWEST}",
+            do="upgrade Sturdis, then run the command again",
         )
     if release:
         return release
     if source in saved.in_turn:
         raise releases.unknown_release(
-            queue, "each keeps the order of jobs with a priority elsewhere"
+            queue, "each version stores the order of prioritized jobs differently"
         )
     was_paused = source in saved.settings and saved.settings[source].is_paused
     if was_paused and (saved.jobs[source, "paused"] or saved.jobs[source, "waiting"]):
         return 5 if saved.jobs[source, "paused"] else 6  # BullMQ 6 leaves paused jobs in `wait`
     if (snapshots and snapshots[0].is_paused) or (was_paused and saved.jobs[source, "active"]):
-        why = "some would lose what is put back in a paused queue when it is resumed"
+        why = (
+            "with the wrong version, jobs restored into a paused queue could be lost when it is "
+            "resumed"
+        )
         raise releases.unknown_release(queue, why)
     return 0
