@@ -182,6 +182,7 @@ def environment_at(home: Path):
     for name in USERS_OWN:
         os.environ.pop(name, None)
     os.environ["HOME"] = str(home)
+    os.environ["STURDIS_COMMAND"] = "sturdis"  # advice is the same, whether or not that is on PATH
     folder = Path.cwd()
     os.chdir(home)  # no sturdis.yaml of the user's is read
     try:

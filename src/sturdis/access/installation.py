@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,35 @@ from sturdis.text.invocation import COMMAND
 
 def command() -> str:
     """Return what the user types to start Sturdis."""
-    runner = _runner(sys.prefix)
-    direct = shell_command(*runner, _source(), "sturdis") if runner else "sturdis"
-    return os.environ.get(COMMAND) or direct
+    if configured := os.environ.get(COMMAND):
+        return configured
+    if runner := _runner(sys.prefix):
+        return shell_command(*runner, _source(), "sturdis")
+    on_path = shutil.which("sturdis", path=_path_of_new_terminal())
+    script = _own_script()
+    if script is None:
+        return "sturdis" if on_path else shell_command(sys.executable, "-m", "sturdis")
+    # Another version may be on PATH. The user chose this one by starting it with its path.
+    return "sturdis" if on_path and Path(on_path).samefile(script) else shell_command(script)
+
+
+def _path_of_new_terminal() -> str:
+    """Return PATH without an activated virtual environment, which a new terminal does not have."""
+    folders = os.environ.get("PATH", "").split(os.pathsep)
+    if activated := os.environ.get("VIRTUAL_ENV"):
+        folders = [folder for folder in folders if Path(folder).parent != Path(activated)]
+    return os.pathsep.join(folders)
+
+
+def _own_script() -> str | None:
+    """Return the absolute path of the `sturdis` that is running; None under `python -m`."""
+    started = Path(sys.argv[0])
+    if started.stem not in {"sturdis", "kubectl-sturdis"}:
+        return None
+    try:
+        return shutil.which("sturdis", path=started.absolute().parent)
+    except OSError:  # the current directory is deleted
+        return None
 
 
 def install_beside(package: str, python: str = "") -> str:

@@ -48,10 +48,11 @@ def require_posix(what: str) -> None:
     if not IS_POSIX:
         raise MachineError(
             "machine.unsupported",
-            f"{what} needs Linux or macOS",
-            why="it relies on the processes, signals and file locks of POSIX, which Windows lacks",
-            do="install Sturdis in WSL (wsl --install), and run it there\n"
-            f"{sturdis()} render --as compose    prints a server for Docker Desktop",
+            f"{what} requires Linux or macOS",
+            why="it relies on POSIX processes, signals and file locks, which Windows does not have",
+            do="install WSL with `wsl --install`, and run Sturdis there.\n"
+            "To run Redis in Docker Desktop instead, generate a Compose file:\n"
+            f"  {sturdis()} render --as compose",
         )
 
 
@@ -67,7 +68,7 @@ def lock(descriptor: int, *, shared: bool = False) -> None:
         BlockingIOError: Another process holds it.
         MachineError: `machine.unsupported`.
     """
-    require_posix("work on a server's data folder")
+    require_posix("access to a server's data directory")
     import fcntl
 
     fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -181,7 +182,7 @@ def connect_to(path: str, timeout: float | None) -> "socket.socket":
     if port := port_of(path):
         return socket.create_connection((LOOPBACK, port), timeout)
     if not IS_POSIX:
-        raise OSError(errno.EAFNOSUPPORT, "Python for Windows has no Unix sockets")
+        raise OSError(errno.EAFNOSUPPORT, "Python on Windows does not support Unix sockets")
     opened = socket.socket(socket.AF_UNIX)
     opened.settimeout(timeout)
     try:

@@ -1,5 +1,6 @@
 """The command line's entry point: imports each verb on demand, and prints all errors."""
 
+import contextlib
 import errno
 import gc
 import importlib
@@ -12,58 +13,69 @@ import click
 
 from sturdis import errors
 from sturdis.access import debug_log, installation, system
-from sturdis.cli.shared import debug, live
-from sturdis.cli.shared.help import help_text, unknown_command
-from sturdis.cli.shared.output import Output, lost
-from sturdis.cli.shared.usage import ADDRESS
-from sturdis.errors import MachineError, OutputError, SturdisError, UsageError
+from sturdis.cli.shared import completion, debug, live, suggestions
+from sturdis.cli.shared.help import (
+    PrintedHelp,
+    help_text,
+    with_aliases,
+    write_examples,
+    write_heading,
+    write_options,
+    write_rows,
+)
+from sturdis.cli.shared.output import Output
+from sturdis.errors import MachineError, SturdisError
 from sturdis.text import invocation
 from sturdis.text.logs import Logger
-from sturdis.text.redaction import without_passwords
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
 logger = Logger(__name__)
 
-FIRST_STEPS = "Start here"
-
 GROUPS = {
-    FIRST_STEPS: {
-        "verify": "Check whether a Redis can lose jobs.",
-        "doctor": "Find out why jobs are stuck, failed or gone, and what to do.",
-        "watch": "Send a message when something breaks.",
-        "queues": "List queues; find, retry, clean and export jobs.",
-        "archive": "Back up continuously, to a folder or a bucket.",
-        "restore": "Bring back lost jobs, or a whole server, from that backup.",
-        "up": "Start a local Redis configured for BullMQ.",
+    "Diagnose and monitor": {
+        "verify": "Check whether a Redis server can lose jobs.",
+        "doctor": "Find out why jobs are stuck, failing or missing.",
+        "watch": "Send an alert when something breaks.",
+        "queues": "List queues, and find, retry or remove jobs.",
+        "probe": "Check that workers are processing jobs.",
     },
-    "Applications": {
-        "connect": "Print BullMQ connection code, ready to paste.",
-        "probe": "Liveness check: fail if no worker takes waiting jobs.",
-        "cli": "Send a Redis command, or open a prompt.",
+    "Back up and restore": {
+        "archive": "Back up continuously to a directory or a bucket.",
+        "restore": "Restore lost jobs or a whole server from a backup.",
+        "copy": "Copy a running server's data to a directory.",
+        "repair": "Repair a damaged append-only file.",
     },
-    "Local server": {
+    "Develop locally": {
+        "up": "Start a local Redis server configured for BullMQ.",
         "status": "Show the local servers.",
         "down": "Stop the local server.",
+        "connect": "Print the code that connects BullMQ to a server.",
+        "cli": "Send a Redis command, or open a prompt.",
     },
-    "Deployment": {
-        "spec": "Show the settings of sturdis.yaml.",
-        "render": "Write the files for GitOps, Helm or Compose.",
-        "apply": "Deploy to Kubernetes, and wait until ready.",
+    "Deploy and scale": {
+        "spec": "Show the settings in sturdis.yaml.",
+        "render": "Generate files for GitOps, Helm or Docker Compose.",
+        "apply": "Deploy Redis to Kubernetes.",
         "grow": "Expand the volume of a Kubernetes deployment.",
-        "advise": "Estimate headroom, and suggest how to scale.",
+        "advise": "Estimate spare capacity, and suggest how to scale.",
+        "migrate": "Move all data to another server without losing jobs.",
     },
-    "Data": {
-        "copy": "Back up a running server once, to a folder.",
-        "repair": "Repair a damaged append-only file.",
-        "migrate": "Move all data to another server, losing no job.",
-    },
-    "Destroys data": {
-        "drill": "Inject faults into a test server, and count lost jobs.",
+    "Other commands": {
+        "drill": "Inject faults into a test server, and count the lost jobs.",
+        "completion": "Print the Tab completion script for your shell.",
     },
 }
-"""The verbs by task, with their summaries. `sturdis --help` describes only the first group."""
+"""The commands by task, with their summaries."""
+
+ALIASES = {"backup": "archive"}
+
+EXAMPLES = (
+    ("Check your Redis server", "verify redis://localhost:6379"),
+    ("Find out why jobs are stuck", "doctor redis://localhost:6379"),
+    ("Show the options of a command", "help queues retry"),
+)
 
 _MODULES = {
     "archive": "archive.main",
@@ -86,7 +98,7 @@ POSIX_ONLY = ("archive", "copy", "down", "drill", "migrate", "repair", "restore"
 """The verbs that run servers or keep their files, and so do not work on Windows."""
 
 
-class LazyGroup(click.Group):
+class LazyGroup(PrintedHelp, click.Group):
     """A group that imports a verb's module only when that verb is called."""
 
     def list_commands(self, _ctx: click.Context) -> list[str]:
@@ -95,6 +107,7 @@ class LazyGroup(click.Group):
 
     def get_command(self, _ctx: click.Context, name: str) -> click.Command | None:
         """Import the verb `name`."""
+        name = ALIASES.get(name, name)
         if name not in VERBS:
             return None
         if name in POSIX_ONLY:
@@ -108,7 +121,8 @@ class LazyGroup(click.Group):
         """Complete verbs and options, without importing any verb."""
         from click.shell_completion import CompletionItem
 
-        verbs = (CompletionItem(name, help=text) for name, (_module, text) in VERBS.items())
+        names = {name: name for name in VERBS} | ALIASES
+        verbs = (CompletionItem(name, help=VERBS[meant][1]) for name, meant in names.items())
         options = click.Command.shell_complete(self, ctx, incomplete)
         return [*(verb for verb in verbs if verb.value.startswith(incomplete)), *options]
 
@@ -121,7 +135,7 @@ class LazyGroup(click.Group):
             debug.start()
             args = words
         if args[:1] == ["help"] and not ctx.resilient_parsing:
-            click.echo(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
+            Output().text(help_text(ctx, [word for word in args[1:] if not word.startswith("-")]))
             ctx.exit()
         return super().parse_args(ctx, ["--version"] if args[:1] == ["version"] else args)
 
@@ -134,38 +148,42 @@ class LazyGroup(click.Group):
             UsageError: `usage`.
             MachineError: `machine.unsupported`.
         """
-        is_unknown = args[0] not in VERBS and not ctx.resilient_parsing
+        name = ALIASES.get(args[0], args[0])
+        is_unknown = name not in VERBS and not ctx.resilient_parsing and not name.startswith("-")
         try:
-            if is_unknown and (error := unknown_command(args[0], list(VERBS))):
-                raise error
-            return super().resolve_command(ctx, args)
+            if is_unknown:
+                error = suggestions.unknown_command(name, [*VERBS, *ALIASES])
+                raise error or suggestions.no_such_command(ctx.command_path, name)
+            return super().resolve_command(ctx, [name, *args[1:]])
         except SturdisError:
             ctx.ensure_object(Output).json |= "--json" in args
             raise
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the top-level help. It must fit a 24-line terminal, including the prompt."""
-        formatter.write(f"Usage: {ctx.command_path} COMMAND [ARGS]... | help [COMMAND] | version\n")
-        formatter.write(f"{self.help}\n\n")
-        formatter.write(f"Example:\n  {ctx.command_path} doctor {ADDRESS}\n\n")
+        """Write the top-level help, without importing any command."""
+        self.format_usage(ctx, formatter)
+        formatter.write(f"\n{self.help}\n")
         self.format_commands(ctx, formatter)
+        write_options(formatter, ctx, "Options", self.get_params(ctx))
+        write_examples(formatter, ctx.command_path, EXAMPLES)
+        write_heading(formatter, "Learn more")
+        formatter.write("  Manual: docs/README.md in the Sturdis repository\n")
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Describe the verbs that a team needs first and name the others, importing none."""
-        formatter.write(f"{FIRST_STEPS}:\n")
-        for verb, summary in GROUPS[FIRST_STEPS].items():
-            formatter.write(f"  {verb:<9}{summary}\n")
-        formatter.write("\nOther commands:\n")
+        """List every command with its summary."""
+        width = max(len(with_aliases(verb, ALIASES)) for verb in VERBS)
         for task, verbs in GROUPS.items():
-            if task != FIRST_STEPS:
-                formatter.write(f"  {task:<15}{', '.join(verbs)}\n")
+            rows = [
+                (with_aliases(verb, ALIASES).ljust(width), text) for verb, text in verbs.items()
+            ]
+            write_rows(formatter, task, rows)
 
 
 def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
     if is_asked and not ctx.resilient_parsing:
         from sturdis.cli.shared.version import version
 
-        click.echo(f"sturdis {version()}")
+        Output().text(f"sturdis {version()}")
         ctx.exit()
 
 
@@ -173,15 +191,16 @@ def _show_version(ctx: click.Context, _option: click.Parameter, is_asked: bool) 
     cls=LazyGroup, params=[debug.option()], context_settings={"help_option_names": ["-h", "--help"]}
 )
 @click.option(
+    "-V",
     "--version",
     is_flag=True,
     is_eager=True,
     expose_value=False,
     callback=_show_version,
-    help="Show the version and exit.",
+    help="Show the version.",
 )
 def group() -> None:
-    """Check, run and back up the Redis under your BullMQ queues."""
+    """Check, monitor, back up and run the Redis behind your BullMQ queues."""
 
 
 def run(arguments: list[str]) -> int:
@@ -199,8 +218,9 @@ def _run(arguments: list[str]) -> int:
     output = Output()
     try:
         system.hold_interrupts(held=False)  # see sturdis.__main__
-        # Tab completion runs the program too, and must stay silent.
-        if debug_log.is_requested() and "_STURDIS_COMPLETE" not in os.environ:
+        if os.environ.get(completion.VARIABLE):
+            return _complete(output)
+        if debug_log.is_requested():
             debug.start()
         status = group.main(arguments, prog_name="sturdis", standalone_mode=False, obj=output)
     except SturdisError as error:
@@ -212,14 +232,21 @@ def _run(arguments: list[str]) -> int:
         return errors.USAGE
     except click.UsageError as error:
         output.json |= "--json" in arguments  # click may have failed before it reached the option
-        output.error(_usage(error, arguments))
+        output.error(suggestions.usage_error(error, arguments))
         return errors.USAGE
     except (KeyboardInterrupt, click.Abort):
-        output.aside("interrupted")
+        output.aside("Interrupted.")
         return errors.INTERRUPTED
     except Exception as error:  # noqa: BLE001  the boundary
         return _report_unexpected(output, error)
     return int(status or errors.OK)
+
+
+def _complete(output: Output) -> int:
+    """Answer the shell after Tab. An error would be printed into the user's command line."""
+    with contextlib.suppress(SturdisError, click.ClickException):
+        group.main([], prog_name="sturdis", standalone_mode=False, obj=output)
+    return errors.OK
 
 
 def _is_interrupt(error: BaseException) -> bool:
@@ -230,30 +257,26 @@ def _is_interrupt(error: BaseException) -> bool:
 
 
 def _report_unexpected(output: Output, error: Exception) -> int:
-    """Report a bug, or a failure of the system such as a full disk while --help is printed."""
+    """Report a bug, or that the system is out of a resource."""
     if _is_interrupt(error):
-        output.aside("interrupted")
+        output.aside("Interrupted.")
         return errors.INTERRUPTED
     import traceback
 
-    codes = (frame.f_code for frame, _line in traceback.walk_tb(error.__traceback__))
-    if isinstance(error, OSError) and click.echo.__code__ in codes:
-        output.error(lost(sys.stdout, error))
-        return OutputError.exit_status
     if why := _exhausted_resource(error):
         output.error(_exhausted(why))
         return MachineError.exit_status
     output.aside("".join(traceback.format_exception(error)).rstrip())
-    output.aside("error: this is a bug in sturdis; please report the lines above")
+    output.aside("error: this is a bug in sturdis. Please report it, and include the lines above.")
     return errors.BUG
 
 
 def _exhausted_resource(error: Exception) -> str:
     """Return which resource of the system ran out; empty: none did."""
     if isinstance(error, MemoryError):
-        return "no memory was left"
+        return "no memory is left"
     if isinstance(error, RuntimeError) and str(error) == "can't start new thread":
-        return "no thread could be started"
+        return "cannot start a new thread"
     if not isinstance(error, OSError):
         return ""
     exhausted = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -265,15 +288,9 @@ def _exhausted(why: str) -> MachineError:
         "machine.exhausted",
         "the system is out of resources",
         why=why,
-        do="ulimit -a    shows the limits of this shell; stop other programs, or raise a limit",
+        do="stop other programs, or raise the limit. To show this shell's limits, run:\n"
+        "  ulimit -a",
     )
-
-
-def _usage(error: click.UsageError, arguments: list[str]) -> UsageError:
-    path = error.ctx.command_path if error.ctx else invocation.sturdis()
-    lines = without_passwords(error.format_message(), typed=arguments).splitlines()
-    why = "" if error.ctx is None else error.ctx.command.get_usage(error.ctx)
-    return UsageError("usage", lines[0], why=why.removeprefix("Usage: "), do=f"{path} --help")
 
 
 def main() -> NoReturn:

@@ -4,6 +4,15 @@ from dataclasses import dataclass
 
 from sturdis.cli.shared import progress
 
+FEWEST_FOLDED = 5
+LOOK_SECONDS = 1.0
+SAMPLE = 100
+
+
+def queue_names(_ctx: object, _parameter: object, _typed: str) -> list[str]:
+    """Return no candidates: completion does not connect to a server."""
+    return []
+
 
 @dataclass
 class LiveLine:

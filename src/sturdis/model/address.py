@@ -16,7 +16,7 @@ MAX_PORT = 65_535
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Host names and addresses of the loopback interface."""
 
-FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… over TLS, or unix://[USER@]/PATH[?db=DB]"
+FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… for TLS, or unix://[USER@]/PATH[?db=DB]"
 """The forms of an address, for help."""
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
@@ -251,22 +251,26 @@ def _clean(text: str) -> str:
 
 def _parse(text: str) -> Address:
     if not text:
-        raise _InvalidError("it is empty; perhaps a variable is not set")
+        raise _InvalidError(
+            "the address is empty, which usually means that an environment variable is not set"
+        )
     scheme_match = _SCHEME.match(text)
     if scheme_match is None:
         return _parse(_add_scheme(text))
     scheme, rest = (scheme_match[1] or scheme_match[2]).lower(), text[scheme_match.end() :]
     if _SCHEME.match(rest):
-        raise _InvalidError("it has two schemes")
+        raise _InvalidError("the address has two schemes")
     if scheme in _SOCKET_SCHEMES:
         return _parse_socket(rest)
     _, login, place, query = _split_url(text)
     options = _options(query)
     endpoint, _, db = place.partition("/")
     if login.startswith("/"):
-        raise _InvalidError("it has three slashes after the scheme; a socket is unix:///PATH")
+        raise _InvalidError(
+            "there are three slashes after the scheme. For a socket, write unix:///PATH"
+        )
     if "#" in place:
-        raise _InvalidError("it has a # after the host")
+        raise _InvalidError("there is a # after the host")
     if options.get("path"):
         address = Address("", path=_socket_path(options["path"]))
     else:
@@ -280,14 +284,14 @@ def _parse(text: str) -> Address:
 def _add_scheme(text: str) -> str:
     """Return the URL that a text without a scheme stands for."""
     if text[0] in _QUOTES:
-        raise _InvalidError("it begins with a quote that is not closed")
+        raise _InvalidError("the address starts with a quote that is not closed")
     if re.match(r"(?:export\s+)?\w+=.*://", text):
-        raise _InvalidError("it begins with NAME=; give only the value")
+        raise _InvalidError("the address starts with NAME=. Pass only the value")
     if re.match(r"(?:redis|valkey)-cli\s|-", text):
-        raise _InvalidError("it is a command line; give only the address")
+        raise _InvalidError("this is a whole command line. Pass only the address")
     if _BROKEN_SCHEME.match(text) or re.match(r"[^@]*://|[^@:]+//", text):
         raise _InvalidError(
-            "its scheme is not redis://, rediss://, valkey://, valkeys:// or unix://"
+            "the scheme must be redis://, rediss://, valkey://, valkeys:// or unix://"
         )
     if text.startswith("//"):
         return f"redis:{text}"
@@ -295,7 +299,7 @@ def _add_scheme(text: str) -> str:
         path, mark, query = text.partition("?")
         return f"unix://{quote(path, errors='surrogateescape')}{mark}{query}"
     if _FILE_NAME.fullmatch(text):
-        raise _InvalidError("it looks like the name of a file")
+        raise _InvalidError("the address looks like a file name")
     return f"redis://:{text}" if text.isascii() and text.isdigit() else f"redis://{text}"
 
 
@@ -317,12 +321,16 @@ def _parse_socket(rest: str) -> Address:
         end = rest.rindex("@/") + 1
         login, rest = rest[:end], rest[end:]
     if re.search(r"[?&]password=", login):  # the path would be the rest of that password
-        raise _InvalidError("its options stand before the path; write an @ in a password as %40")
+        raise _InvalidError(
+            "the options come before the path. If the password contains an @, write it as %40"
+        )
     if login and "@" in rest and "sock" not in rest:  # the rest of a password, and then a host
-        raise _InvalidError("a socket has no host; write an @ in its path as %40")
+        raise _InvalidError(
+            "a socket address cannot have a host. If the path contains an @, write it as %40"
+        )
     path, _, query = rest.partition("?")
     if "#" in path:
-        raise _InvalidError("it has a # in the path; write it as %23")
+        raise _InvalidError("the path contains a #. Write it as %23")
     options = _options(query)
     address = Address("", path=_socket_path(unquote(path, errors="surrogateescape")))
     return _with_login(address.with_db(_database("", options)), login, options)
@@ -330,25 +338,29 @@ def _parse_socket(rest: str) -> Address:
 
 def _socket_path(path: str) -> str:
     if not path.startswith("/") or path == "/" or "\0" in path:
-        raise _InvalidError("it needs the full path of the socket: unix:///PATH")
+        raise _InvalidError("a socket address needs an absolute path, as in unix:///PATH")
     return path
 
 
 def _options(query: str) -> Mapping[str, str]:
     """Return the options of a URL. Like ioredis, callers ignore those that they do not know."""
     if "#" in query.removesuffix("#"):
-        raise _InvalidError("it has a # in its options; write it as %23")
+        raise _InvalidError("the options contain a #. Write it as %23")
     query = query.removeprefix("?").removesuffix("#")
     options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True, errors="surrogateescape"):
         if options.setdefault(name, value) != value:
-            raise _InvalidError("it has an option twice, with different values")
+            raise _InvalidError("an option appears twice with different values")
         if name != "db" and name.lower() in ("db", "database"):
-            raise _InvalidError("ioredis ignores this spelling of the database; write ?db=NUMBER")
+            raise _InvalidError(
+                "ioredis ignores this spelling of the database option. Write ?db=NUMBER"
+            )
         if name == "db" and not value:
             raise _InvalidError("?db= needs a number")
         if name == "sentinels":
-            raise _InvalidError("?sentinels= is not supported; give the address of one sentinel")
+            raise _InvalidError(
+                "?sentinels= is not supported. Pass the address of one Sentinel instead"
+            )
     return options
 
 
@@ -356,23 +368,25 @@ def _check_order(login: str, endpoint: str) -> None:
     """Refuse HOST:PORT@PASSWORD, whose password would be printed as the name of the host."""
     looks_like_server = re.fullmatch(r"(?:localhost|[0-9.]{7,}):[0-9]+@|[^:]+:2?63(79|80)@", login)
     if looks_like_server and not re.search(r":[0-9]+$", endpoint):
-        raise _InvalidError("the host and port stand before the @; they belong after it")
+        raise _InvalidError("the host and port come before the @, but they belong after it")
 
 
 def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
     if re.search(r"[$<{]", text):
         raise _InvalidError(
-            "its host or port is a placeholder, or a variable that was not expanded"
+            "the host or port is a placeholder, or an environment variable that was not expanded"
         )
     if "," in text:
-        raise _InvalidError("it has a comma after the host; give one server, and options after a ?")
+        raise _InvalidError(
+            "there is a comma after the host. Pass a single server, and put options after a ?"
+        )
     if _is_ipv6(text) and not re.search(r":[0-9]{4}$", text):
         text = f"[{text}]"
     match = _HOST_AND_PORT.fullmatch(text)
     if match is None:
         raise _InvalidError(
-            "it has several colons after the host; an IPv6 host needs brackets, as in [::1]:6379, "
-            "and a password needs an @ after it"
+            "there are several colons after the host. An IPv6 host needs brackets, as in "
+            "[::1]:6379, and a password must be followed by an @"
         )
     port = match["port"] or options.get("port", "")
     if match["ipv6"] is not None:
@@ -387,9 +401,11 @@ def _endpoint(text: str, options: Mapping[str, str]) -> tuple[str, int]:
 
 def _host_name(host: str) -> str:
     if not host:
-        raise _InvalidError("it has no host; perhaps a variable is not set")
+        raise _InvalidError(
+            "the address has no host, which usually means that an environment variable is not set"
+        )
     if not is_host_name(host):
-        raise _InvalidError("its host is not a valid name")
+        raise _InvalidError("the host is not a valid host name")
     return host.lower()
 
 
@@ -413,27 +429,33 @@ def _port(text: str) -> int:
     if not text:
         return DEFAULT_PORT
     if not re.fullmatch(r"[0-9]{1,9}", text):
-        raise _InvalidError("its port is not a number; a password needs an @ and the host after it")
+        raise _InvalidError(
+            "the port is not a number. If that is a password, it must be followed by an @ and "
+            "the host"
+        )
     if not 0 < int(text) <= MAX_PORT:
-        raise _InvalidError(f"its port is not between 1 and {MAX_PORT}")
+        raise _InvalidError(f"the port is not between 1 and {MAX_PORT}")
     return int(text)
 
 
 def _database(in_path: str, options: Mapping[str, str]) -> int | None:
     spellings = [text for text in (in_path, options.get("db")) if text]
     if not all(re.fullmatch(r"[0-9]{1,10}", text) for text in spellings):
-        hint = "; a socket is written unix:///PATH" if ".sock" in in_path else ""
-        raise _InvalidError(f"its database is not a number{hint}")
+        hint = ". For a socket, write unix:///PATH" if ".sock" in in_path else ""
+        raise _InvalidError(f"the database is not a number{hint}")
     numbers = set(map(int, spellings))
     if len(numbers) > 1:
-        raise _InvalidError("its path and ?db= name different databases; clients disagree on that")
+        raise _InvalidError(
+            "the path and ?db= specify different databases, and clients disagree on which one to "
+            "use"
+        )
     return numbers.pop() if numbers else None
 
 
 def _tls(scheme: str, options: Mapping[str, str]) -> Tls | None:
     if options.get("tls", "").lower() in ("false", "0", "no") and scheme not in _TLS_SCHEMES:
         raise _InvalidError(
-            "ioredis turns TLS on for any value of ?tls=; remove it, or use rediss://"
+            "ioredis enables TLS for any value of ?tls=. Remove the option, or use rediss://"
         )
     wanted = options.get("tls") or options.get("ssl", "").lower() in ("true", "1", "yes")
     return NO_FILES if wanted or scheme in _TLS_SCHEMES else None
@@ -444,10 +466,10 @@ def _with_login(address: Address, login: str, options: Mapping[str, str]) -> Add
     word, secret = (unquote(part, errors="surrogateescape") for part in (word, secret))
     for name, value in (("username", word), ("password", secret)):
         if value and options.get(name, value) != value:
-            raise _InvalidError(f"it has one {name} before the @ and another in ?{name}=")
+            raise _InvalidError(f"there is one {name} before the @ and a different one in ?{name}=")
     username, password = word or options.get("username"), secret or options.get("password")
     if re.search("[\ud800-\udfff]", username or ""):
-        raise _InvalidError("its user is not valid UTF-8")
+        raise _InvalidError("the username is not valid UTF-8")
     lone = bool(word) and not password and "username" not in options
     return replace(address, username=username or None, password=password or None, lone_user=lone)
 
@@ -468,16 +490,18 @@ def parse_metrics_url(text: str) -> str:
         return text
     raise UsageError(
         "usage.address",
-        "the URL of the metrics is not valid",
-        why="it must be http:// or https:// with a host, and without a user",
-        do=f"{sturdis()} verify TARGET --metrics http://HOST:9121/metrics",
+        "the metrics URL is not valid",
+        why="it must start with http:// or https://, and have a host but no username",
+        do="pass the URL of the exporter:\n"
+        f"  {sturdis()} verify TARGET --metrics http://HOST:9121/metrics",
     )
 
 
 def _refusal(why: str, origin: str) -> UsageError:
     return UsageError(
         "usage.address",
-        f"{origin or 'the target'} is not a valid address",
+        f"{origin or 'the argument'} is not a valid Redis address",
         why=why,
-        do="use redis://HOST:PORT, or redis://USER@HOST:PORT/DB with REDISCLI_AUTH set",
+        do="use redis://HOST:PORT. To log in, use redis://USER@HOST:PORT/DB and put the "
+        "password in REDISCLI_AUTH",
     )

@@ -219,6 +219,8 @@ class Commands:
     """The addresses of a sentinel and of its master. Redis commands are sent to the master."""
     saved_jobs: str = SAVED_JOBS
     """The file into which advice exports the jobs before a risky step."""
+    implied: "tuple[str | None, Commands] | None" = None
+    """An address from `.env`, and the shorter commands with which a read finds it again."""
 
     def sturdis(self, verb: str, *words: str) -> str:
         """Return a Sturdis command; `verb` includes the subcommand, as in `queues clean`.
@@ -226,12 +228,15 @@ class Commands:
         A name or path among the words stays one, whatever it looks like. Where an optional name
         could be spelled like an option, as the second of two job ids, pass it through `literally`.
         """
+        if self.implied and self.implied[0] == self.address and _reads_dotenv(verb, words):
+            return self.implied[1].sturdis(verb, *words)
         name, _space, task = verb.partition(" ")
         target = [self.address] if self.address and name in WITH_ADDRESS else []
         is_for_master = verb == "cli" and words[:1] != ("sentinel",)
         if is_for_master and self.master_of and target == [self.master_of[0]]:
             target = [self.master_of[1]]
-        if target and (task or verb in ("cli", "copy", "probe")):
+        # Among other arguments, only its scheme marks the target. A placeholder has none.
+        if target and (task or verb in ("cli", "copy", "probe")) and not has_scheme(target[0]):
             target = ["--target", *target]
         options, rest = option_words(self._options(name)), _escape_arguments(verb, words)
         if self.tls.insecure and name in WITH_TARGET:
@@ -292,6 +297,13 @@ class Commands:
             return tuple(option_words(self._options("restore")))
         insecure = ["--tls-insecure"] if self.tls.insecure else []
         return (*option_words(self.reach_options()), *insecure)
+
+
+def _reads_dotenv(verb: str, words: Sequence[str]) -> bool:
+    """Return whether a command only reads, and so takes its address from `.env` if it has none."""
+    if verb in ("doctor", "verify"):
+        return set(words) <= {"-v", "--verbose"}
+    return verb in ("queues", "queues check", "queues find", "queues memory", "queues show")
 
 
 def option_words(options: Mapping[str, str | None]) -> list[str]:

@@ -41,8 +41,9 @@ def require_known(name: str, version: int, newest: int = FIRST) -> None:
     if version > newest:
         raise FormatError(
             "format.newer",
-            f"{name} was written by a newer Sturdis",
-            why=f"its format version is {version}, and this release reads up to {newest}",
+            f"{name} was written by a newer version of Sturdis",
+            why=f"it uses format version {version}, but this version of Sturdis only reads up to "
+            f"{newest}",
             do="upgrade Sturdis, and run the command again",
         )
 

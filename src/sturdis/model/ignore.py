@@ -62,13 +62,13 @@ def objection(text: str) -> str:
     """Return why a text is not a valid rule; empty if it is valid."""
     name, colon, queue = text.partition(":")
     if not _ID.fullmatch(name):
-        return "it does not begin with the id of a finding, such as queue.paused"
+        return "the value must start with the ID of a finding, such as queue.paused"
     if queue.startswith("//"):
-        return "it looks like an address"
+        return "the value looks like a server address"
     if colon and not queue:
-        return "the name of the queue is empty"
+        return "the queue name is empty"
     if not (name + queue).strip("*"):
-        return "it would accept every finding"
+        return "the value would ignore every finding"
     return ""
 
 
@@ -84,10 +84,10 @@ def parse(texts: Iterable[str]) -> Rules:
         if why := objection(text):
             raise UsageError(
                 "usage",
-                "a value of --ignore is not of the form ID[:QUEUE]",
+                "--ignore expects ID or ID:QUEUE",
                 why=why,
-                do="give one for each finding: --ignore memory.maxmemory --ignore "
-                "workers.none:dead-letters",
+                do="pass --ignore once for each finding, as in --ignore memory.maxmemory "
+                "--ignore workers.none:dead-letters",
             )
         rules.append(Rule(name, queue))
     return Rules(tuple(rules))

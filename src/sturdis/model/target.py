@@ -23,7 +23,6 @@ from sturdis.model.address import (
 )
 from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.spec import Spec
-from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -46,8 +45,10 @@ APPLICATION_VARIABLES = (URL_VARIABLE, HOST_VARIABLE)
 ALLOW_EVICTION_VARIABLE = "STURDIS_ALLOW_EVICTION"
 """Lets a command read from a server although that could make the server evict jobs."""
 
+EXAMPLE = "redis://localhost:6379"
+
 TYPED = "the command line"
-FROM_UP = "the running `up`"
+FROM_UP = "the local server"
 """The origins of a target other than variables."""
 
 
@@ -252,7 +253,7 @@ def _bad_variable(name: str, wanted: str) -> UsageError:
         "usage.address",
         f"{name} is not valid",
         why=f"it must be {wanted}",
-        do=f"correct {name}, or unset it",
+        do=f"correct or unset {name}",
     )
 
 
@@ -294,30 +295,31 @@ def _with_tls(address: Address, tls: Tls) -> Address:
     if address.tls is None:
         raise UsageError(
             "usage",
-            f"--tls-… options do not apply to {address}",
+            f"the --tls-* options do not apply to {address}",
             why="this address does not use TLS",
-            do="use rediss://HOST:PORT, or omit the options",
+            do="use rediss://HOST:PORT, or remove these options",
         )
     if tls.key is not None and tls.cert is None:
         raise UsageError(
             "usage",
-            "--tls-key needs --tls-cert",
-            why="a key is only useful with its certificate",
+            "--tls-key requires --tls-cert",
+            why="a client key cannot be used without its certificate",
             do="add --tls-cert FILE",
         )
     if tls.insecure and tls.ca is not None:
         raise UsageError(
             "usage",
             "--tls-insecure cannot be combined with --tls-ca",
-            why="no certificate would be compared with that authority",
-            do="omit --tls-insecure; if the certificate has another name, add --tls-server-name",
+            why="--tls-insecure turns off certificate verification, so the CA would be ignored",
+            do="remove --tls-insecure. If the certificate is for another host name, add "
+            "--tls-server-name",
         )
     if tls.server_name is not None and not addresses.is_host_name(tls.server_name):
         raise UsageError(
             "usage",
             "--tls-server-name is not a host name",
             why="it is compared with the names in the server's certificate",
-            do="give one name, without scheme, port or *",
+            do="pass a single host name, without a scheme, port or wildcard",
         )
     return replace(address, tls=tls)
 
@@ -335,8 +337,8 @@ def _with_password(address: Address, request: TargetRequest, environ: Mapping[st
     if address.password is not None:
         raise UsageError(
             "usage",
-            "two passwords are given",
-            why="one in the address, one with --password-file",
+            "two passwords were given",
+            why="the address contains a password, and --password-file is set too",
             do="remove the password from the address",
         )
     logger.debug("password: from a file or the caller")
@@ -358,27 +360,35 @@ def _only(
     for candidates in (lasting, found):
         if len(candidates) == 1:
             return candidates[0]
-    unused = [name for name in APPLICATION_VARIABLES if environ.get(name)]
-    if request.dotenv:
-        unused.append(f"the server in {request.dotenv}")
-    if unused and not found:
-        raise TargetError(
-            "target.none",
-            f"no target is named, and this command does not use {unused[0]}",
-            why="only commands that read fall back on it, so that nothing changes by accident",
-            do=f"name redis://HOST:PORT, or set {TARGET_VARIABLE}",
-        )
     if not found:
-        raise TargetError(
-            "target.none",
-            "no running `up` was found",
-            why="you are running none on this machine, and named no target",
-            do=f"{sturdis()} up    (in another terminal), or name redis://HOST:PORT",
-        )
+        raise _no_target(request, environ)
     urls = [up.at.url for up in found]
+    again = replace(request.commands, address=urls[0]).repeated(*request.verb)
     raise TargetError(
         "target.ambiguous",
-        f"{len(found)} `up` are running, and no target was named",
-        why=f"their addresses are {', '.join(urls)}",
-        do=f"choose one: {replace(request.commands, address=urls[0]).repeated(*request.verb)}",
+        f"{len(found)} local servers are running, and no address was given",
+        why=f"the command could mean {' or '.join(urls)}",
+        do=f"pass one of these addresses, for example:\n  {again}",
+    )
+
+
+def _no_target(request: TargetRequest, environ: Mapping[str, str]) -> TargetError:
+    what = "no Redis address was given"
+    add_address = f"add the address to the command, such as {EXAMPLE}, or set {TARGET_VARIABLE}"
+    unused = [name for name in APPLICATION_VARIABLES if environ.get(name)]
+    if request.dotenv:
+        unused.append(f"the address in {request.dotenv}")
+    if unused or URL_VARIABLE not in _fallbacks(request):
+        why = (
+            f"this command does not use {next(iter(unused), URL_VARIABLE)}, so that it cannot "
+            "change your application's data by accident"
+        )
+        return TargetError("target.none", what, why=why, do=add_address)
+    example = replace(request.commands, address=EXAMPLE).repeated(*request.verb)
+    return TargetError(
+        "target.none",
+        what,
+        why=f"{URL_VARIABLE} is not set, and no local server is running",
+        do=f"set {URL_VARIABLE}, or pass the address of your Redis server:\n"
+        f"  {example if EXAMPLE in example else EXAMPLE}",
     )

@@ -40,15 +40,15 @@ def parse_bytes(written: str | int) -> int:
     """
     match = _PARTS.fullmatch(str(written)) if len(str(written)) <= LONGEST else None
     if match is None:
-        raise ValueError(f"{shortened(repr(written))} is not a quantity of bytes{_hint(written)}")
+        raise ValueError(f"{shortened(repr(written))} is not a valid size{_hint(written)}")
     scale = match["scale"]
     if scale in _PARTS_OF_A_BYTE:
         raise ValueError(
-            f"{written!r} is not a quantity of bytes: {scale} stands for {_PARTS_OF_A_BYTE[scale]} "
-            "of a byte"
+            f"{written!r} is not a valid size: {scale} stands for {_PARTS_OF_A_BYTE[scale]} of a "
+            "byte"
         )
     if match["sign"] == "-":
-        raise ValueError(f"{written!r} is not a quantity of bytes: it is below zero")
+        raise ValueError(f"{written!r} is not a valid size: it is negative")
     factor = Decimal(_SCALES[scale]) if scale in _SCALES else Decimal(f"1{scale}")
     number = int((Decimal(match["number"]) * factor).to_integral_value(ROUND_CEILING))
     if number > MAX:
@@ -61,8 +61,8 @@ def _hint(written: str | int) -> str:
     for suffix, meant in _MISTAKEN.items():
         number = str(written).removesuffix(suffix).strip()
         if str(written).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
-            return f"; did you mean {number}{meant}?"
-    return " such as 512Mi or 1.5Gi"
+            return f". Did you mean {number}{meant}?"
+    return ". Use a value such as 512Mi or 1.5Gi"
 
 
 _MISTAKEN = {
@@ -232,14 +232,14 @@ def _duration_seconds(text: str, bare_unit: float | None) -> Decimal:
     if re.fullmatch(rf"(?:{_NUMBER})(?:[eE][+-]?[0-9]{{1,2}})?", text):
         number = Decimal(text.replace(",", ""))
         if number and bare_unit is None:
-            raise ValueError(f"it has no unit; write {text}s, {text}m, {text}h or {text}d")
+            raise ValueError(f"the unit is missing. Write {text}s, {text}m, {text}h or {text}d")
         return number * Decimal(str(bare_unit or 0))
     if clock := _CLOCK.fullmatch(text):
         days, hours, minutes, seconds = map(Decimal, clock.groups("0"))
         return ((days * 24 + hours) * 60 + minutes) * 60 + seconds
     if clock := re.fullmatch(r"([0-9]+):([0-9]{2})", text):
         first, second = clock.groups()
-        raise ValueError(f"it may be {first}h{second}m or {first}m{second}s; write one of these")
+        raise ValueError(f"it is ambiguous. Write {first}h{second}m or {first}m{second}s")
     if (iso := _ISO_8601.fullmatch(text)) and any(iso.groups()):
         text = "".join(iso.groups("")).lower()
     return _sum_terms(text)
@@ -254,7 +254,7 @@ def _sum_terms(text: str) -> Decimal:
             raise ValueError(_why_no_term(text[position:]))
         unit = _unit_seconds(term["unit"])
         if unit in used:
-            raise ValueError(f"it has the unit {term['unit']} twice")
+            raise ValueError(f"the unit {term['unit']} appears twice")
         used.add(unit)
         total += Decimal(term["number"].replace(",", "")) * unit
         position = term.end()
@@ -263,17 +263,19 @@ def _sum_terms(text: str) -> Decimal:
 
 def _why_no_term(rest: str) -> str:
     if re.fullmatch(_NUMBER, rest):
-        return f"the {rest} at its end has no unit"
+        return f"the final {rest} has no unit"
     if re.match(r"[0-9]+,[0-9]", rest):
-        return "decimals follow a point, as in 1.5h"
+        return "use a decimal point, as in 1.5h"
     return "expected numbers with units, such as 90s, 1h30m or 2 days"
 
 
 def _unit_seconds(name: str) -> Decimal:
     if name == "M":
-        raise ValueError("M may mean minutes or months; write m for minutes, or days as in 30d")
+        raise ValueError(
+            "M could mean minutes or months. Write m for minutes, or use days, as in 30d"
+        )
     if name.lower() in _CALENDAR_UNITS:
-        raise ValueError("months and years differ in length; write days, as in 30d or 365d")
+        raise ValueError("months and years vary in length. Use days instead, as in 30d or 365d")
     if name.lower() not in _UNIT_SECONDS:
-        raise ValueError(f"{name!r} is not a unit; use ms, s, m, h, d or w")
+        raise ValueError(f"{name!r} is not a unit. Use ms, s, m, h, d or w")
     return _UNIT_SECONDS[name.lower()]

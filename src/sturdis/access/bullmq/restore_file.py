@@ -26,6 +26,7 @@ from sturdis.access.bullmq.export_format import (
     SchedulerLine,
     to_bytes,
 )
+from sturdis.access.bullmq.gzipped import decompressed
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.keys import Numbers
 from sturdis.model.bullmq.queues import Queue
@@ -135,7 +136,9 @@ def read(path: Path) -> Saved:
     saved.gaps = [*exports.gaps()]
     if not (saved.releases or (exports.ends and not saved.causes)):
         causes = (f"line {number}: {cause}" for number, cause in saved.causes.items())
-        raise _unusable(f"{path} has no saved jobs", next(causes, "it is empty, or cut off"))
+        raise _unusable(
+            f"{path} contains no saved jobs", next(causes, "the file is empty or truncated")
+        )
     return saved
 
 
@@ -207,28 +210,31 @@ class _Exports:
     def gaps(self) -> Iterator[str]:
         for name in {**self._lines, **self.ends}:
             if (end := self.ends.get(name)) is None:
-                yield "its last line is missing: the export was interrupted, or the file cut off"
+                yield "the last line is missing: the export was interrupted or the file truncated"
                 continue
             if self._lines[name] < end.lines:
-                yield f"it has {self._lines[name]:,} of the {end.lines:,} lines that were written"
+                yield f"it contains only {self._lines[name]:,} of the {end.lines:,} lines that were written"
             yield from end.gaps
 
 
 @contextmanager
 def opened(path: Path) -> Iterator[BinaryIO]:
-    """Open a file that is read several times.
+    """Open a file that is read several times. A gzipped file is decompressed first.
 
     Raises:
         UsageError: `usage`: it cannot be read, or is a pipe.
+        OutputError: `output.file`: there is no room to decompress it.
     """
     try:
         file = path.open("rb")
     except OSError as error:
-        raise _unusable(f"{path} cannot be read", error.strerror or str(error)) from error
+        raise _unusable(f"cannot read {path}", error.strerror or str(error)) from error
     with file:
         if not file.seekable():
-            raise _unusable(f"{path} cannot be read", "it is a pipe, and is checked before its use")
-        yield file
+            why = "it is a pipe, but the file is read twice: to check it, and then to restore it"
+            raise _unusable(f"cannot read {path}", why)
+        with decompressed(file, path) as plain:
+            yield plain
 
 
 def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
@@ -260,7 +266,7 @@ def line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
             return line
     except BadLineError:
         pass
-    raise _unusable(f"{path} has changed during the restore", f"no job is at byte {offset:,}")
+    raise _unusable(f"{path} changed during the restore", f"there is no job at byte {offset:,}")
 
 
 def _decode(content: bytes | BadLineError, path: Path) -> Line | None:
@@ -289,5 +295,5 @@ def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
 
 
 def _unusable(headline: str, why: str) -> UsageError:
-    do = f"name a file that `{sturdis()} queues export`, `clean`, `remove` or `repair` wrote"
+    do = f"pass a file written by `{sturdis()} queues export`, `clean`, `remove` or `repair`"
     return UsageError("usage", headline, why=why, do=do)

@@ -1,13 +1,14 @@
-"""Finds and reads a project's `.env` file.
+"""Finds and reads a project's `.env` and `.env.local`.
 
-The application reads that file with Node's dotenv, so the rules are Node's. Python's dotenv differs
-on backticks, on `NAME: value`, and on a `#` in a value without quotes.
+As in Next.js and Vite, both files are read, and `.env.local` overrides `.env`. The application
+reads them with Node's dotenv, so the rules are Node's. Python's dotenv differs on backticks, on
+`NAME: value`, and on a `#` in a value without quotes.
 """
 
 import codecs
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -15,6 +16,9 @@ from pathlib import Path
 from sturdis.errors import AccessError, UsageError
 from sturdis.model import target
 from sturdis.model.address import APPLICATION_PASSWORD_VARIABLE, URL_VARIABLE
+
+NAMES = (".env", ".env.local")
+"""A later file overrides an earlier one in the same directory."""
 
 _ASSIGNMENT = re.compile(
     r"""^[ \t]*(?:export[ \t]+)?(?P<name>[\w.-]+)(?:[ \t]*=|:[ \t])[ \t]*
@@ -26,7 +30,10 @@ _REFERENCE = re.compile(r"\$\{(?P<braced>\w+)(?::?-(?P<default>[^}]*))?\}|\$(?P<
 
 
 def find(folder: Path) -> Path | None:
-    """Return the nearest `.env` from a folder up to the root of its project, if there is one."""
+    """Return the nearest env file from a folder up to the root of its project, if there is one.
+
+    Of two files in a directory, it is the one that sets the server's address.
+    """
     folders = [folder, *folder.parents]
     root = folder
     for candidate in folders:
@@ -34,19 +41,43 @@ def find(folder: Path) -> Path | None:
             root = candidate
             break
     for candidate in folders[: folders.index(root) + 1]:
-        if (candidate / ".env").is_file():  # a folder of that name is a virtual environment
-            return candidate / ".env"
+        files = _files_in(candidate)
+        try:
+            source = _source_of_address(files)
+        except AccessError:  # reported only if the file is needed
+            return files[-1]
+        if source:
+            return source
+        # A `.env.local` about other things does not hide the `.env` further up.
+        if candidate / NAMES[0] in files:
+            return files[0]
+    return None
+
+
+def _files_in(folder: Path) -> list[Path]:
+    # A directory called .env is a virtual environment.
+    return [folder / name for name in NAMES if (folder / name).is_file()]
+
+
+def _source_of_address(files: Sequence[Path]) -> Path | None:
+    """Return the file whose variable decides the address; errors as for `read`."""
+    contents = [(file, read(file)) for file in reversed(files)]
+    for name in target.APPLICATION_VARIABLES:
+        setters = ((file, variables[name]) for file, variables in contents if name in variables)
+        file, value = next(setters, (None, ""))
+        if value:
+            return file
     return None
 
 
 def find_with_server() -> str | None:
-    """Return the relative path of this project's `.env`, unless it is known to name no server."""
+    """Return the relative path of this project's env file, unless it is known to name no server."""
     try:
         path = find(Path.cwd())
     except OSError:  # the current folder is deleted, or may not be searched
         return None
     with suppress(AccessError):  # reported only if the file is needed
-        if path and not any(map(read(path).get, target.APPLICATION_VARIABLES)):
+        if path and not _source_of_address(_files_in(path.parent)):
             return None
     return os.path.relpath(path) if path else None
 
@@ -54,7 +85,10 @@ def find_with_server() -> str | None:
 @cache  # a long run must keep its server when the file is edited
 def server_variables(path: Path) -> Mapping[str, str]:
     """Return the variables that describe the server; empty if unset. Raises as `read`, `expand`."""
-    variables, names = read(path), [URL_VARIABLE, APPLICATION_PASSWORD_VARIABLE]
+    variables: dict[str, str] = {}
+    for file in _files_in(path.parent) if path.name in NAMES else [path]:
+        variables |= read(file)
+    names = [URL_VARIABLE, APPLICATION_PASSWORD_VARIABLE]
     if not expand(URL_VARIABLE, variables):
         names += (target.HOST_VARIABLE, target.PORT_VARIABLE)
         names += (target.USER_VARIABLE, target.TLS_VARIABLE, target.DB_VARIABLE)
@@ -72,9 +106,9 @@ def read(path: Path) -> dict[str, str]:
     except OSError as error:
         raise AccessError(
             "access.unreadable",
-            f"{path} cannot be read",
-            why=error.strerror or "it cannot be opened",
-            do="name the server: redis://HOST:PORT",
+            f"cannot read {path}",
+            why=error.strerror or "the file cannot be opened",
+            do="pass the server's address, such as redis://localhost:6379",
         ) from error
     # PowerShell's `>` writes UTF-16.
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -86,7 +120,7 @@ def read(path: Path) -> dict[str, str]:
 
 
 def expand(name: str, variables: Mapping[str, str]) -> str:
-    """Return a variable's value with `${OTHER}` filled in from the same file; empty if unset.
+    """Return a variable's value with `${OTHER}` filled in from `variables`; empty if unset.
 
     The process's environment is not used, or a file could send its secrets to any host.
 
@@ -103,9 +137,9 @@ def expand(name: str, variables: Mapping[str, str]) -> str:
             return match[0]
         raise UsageError(
             "usage.address",
-            f"{name} in .env is incomplete",
-            why=f"it refers to {other}, which has no value in that file",
-            do="name the server: redis://HOST:PORT",
+            f"cannot expand {name} from the env file",
+            why=f"it refers to {other}, which is not set in .env or .env.local",
+            do="pass the server's address, such as redis://localhost:6379",
         )
 
     return _REFERENCE.sub(substitute, variables.get(name, ""))

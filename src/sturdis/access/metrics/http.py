@@ -163,7 +163,7 @@ def fetch_through(socket_path: str, url: str) -> Scrape | NoScrape:
             connection.request("GET", "/metrics")
             text = _read(connection.getresponse())
         except (OSError, http.client.HTTPException) as error:
-            return NoScrape(url, f"{url} does not answer: {error}")
+            return NoScrape(url, f"{url} does not respond: {error}")
     return read(url, text)
 
 
@@ -191,17 +191,17 @@ def _fetch(url: str, seconds: float) -> Scrape | NoScrape:
         with _opener(url).open(url, timeout=seconds) as reply:
             text = _read(reply)
     except HTTPError as error:
-        return NoScrape(url, f"{url} answered {error.code} {error.reason}")
+        return NoScrape(url, f"{url} returned {error.code} {error.reason}")
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, TimeoutError):
             return _timed_out(url, seconds)
-        return NoScrape(url, f"{url} does not answer: {reason}")
+        return NoScrape(url, f"{url} does not respond: {reason}")
     return read(url, text)
 
 
 def _timed_out(url: str, seconds: float) -> NoScrape:
-    return NoScrape(url, f"{url} gives no answer within {seconds:g}s", timed_out=True)
+    return NoScrape(url, f"{url} did not respond within {seconds:g}s", timed_out=True)
 
 
 def read(url: str, text: bytes) -> Scrape | NoScrape:
@@ -211,7 +211,7 @@ def read(url: str, text: bytes) -> Scrape | NoScrape:
     try:
         families = list(text_string_to_metric_families(text.decode()))
     except ValueError as error:
-        return NoScrape(url, f"{url} gives no metrics: {error}")
+        return NoScrape(url, f"{url} did not return metrics: {error}")
     samples = (sample for family in families for sample in family.samples)
     return Scrape(
         url, {sample.name: float(sample.value) for sample in samples if not sample.labels}

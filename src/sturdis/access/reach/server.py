@@ -57,7 +57,7 @@ def locate(
         if not (may_fall_back and request.dotenv and request.on_dotenv):
             raise
         resolved = _from_dotenv(request, Path(request.dotenv))
-        request.on_dotenv(f"note: the target is {resolved.address}, from {resolved.origin}")
+        request.on_dotenv(f"Using {resolved.address} from {resolved.origin}")
     logger.debug("address: %s, from %s", resolved.address.without_login(), resolved.origin)
     if resolved.running and resolved.running.at.password_file and resolved.address.password is None:
         with suppress(AccessError):  # the login then asks for the password
@@ -68,16 +68,22 @@ def locate(
 
 def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
     variables = dotenv.server_variables(path.absolute())
+    typed_password_file = request.commands.password_file
     has_password = request.password or os.environ.get(PASSWORD_VARIABLE)
     if variables[APPLICATION_PASSWORD_VARIABLE] and not has_password:
-        # Suggested commands name the address and do not read the file, so they ask for it.
+        # Suggested commands that change data do not read the file, so they ask for the password.
         request = replace(request, commands=replace(request.commands, password_file="-"))  # noqa: S106
     try:
         resolved = choose(replace(request, dotenv=None), {**os.environ, **variables}, ())
     except UsageError as error:
         error.what = f"{path}: {error.what}"
         raise
-    return structs.replace(resolved, origin=f"{resolved.origin} in {path}")
+    commands = resolved.commands
+    # Alerts are read on other machines, so their commands need the address.
+    if request.verb[0] != "watch":
+        typed = replace(commands, address=None, password_file=typed_password_file)
+        commands = replace(commands, implied=(commands.address, typed))
+    return structs.replace(resolved, commands=commands, origin=f"{resolved.origin} in {path}")
 
 
 def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:

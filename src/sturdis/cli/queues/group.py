@@ -1,17 +1,129 @@
-"""Finds the subcommand of `queues`."""
+"""Finds the subcommand of `queues`, and tells a mistyped one from the address of a server."""
+
+import re
+import socket
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
 
-from sturdis.cli.shared import debug
+from sturdis.cli.shared import suggestions
 from sturdis.cli.shared.help import FoldingGroup
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.targets import OPTION, TargetCommand
+from sturdis.errors import SturdisError, TargetError, UsageError, closest
+from sturdis.model import address as addresses
+from sturdis.model.commands import PLAIN
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
+
+SYNONYMS = {
+    "list": ("status", "stats", "ps", "top"),
+    "show": ("get", "info", "inspect", "describe", "view"),
+    "find": ("search", "grep", "jobs", "failed"),
+    "remove": ("delete", "del"),
+    "clean": ("prune", "purge"),
+    "restore": ("import", "load"),
+    "export": ("dump", "save", "backup"),
+    "resume": ("unpause",),
+    "board": ("ui", "dashboard"),
+}
+"""What other tools call the subcommands."""
+
+_NAME = re.compile(r"[\w{}][\w{} .:-]*")
+"""A word that can be a queue or a subcommand. It has no `@`, so it is no URL with a password."""
+
+_HOST_WORD = f"{__name__}.host_word"
+"""Key in `Context.meta` of the word that `list` was given as its server."""
 
 
 class TaskGroup(FoldingGroup):
-    """A group that runs `list` if no task is named."""
+    """A group that runs `list` if no subcommand is given."""
+
+    aliases: ClassVar[Mapping[str, str]] = {"ls": "list", "rm": "remove"}
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Insert `list` unless the first argument is a subcommand or `--help`."""
-        first = next((word for word in args if word != debug.OPTION), None)
-        if first not in {*self.commands, *ctx.help_option_names}:
-            args = ["list", *args]
-        return super().parse_args(ctx, args)
+        """Move the subcommand to the front, or insert `list`.
+
+        Raises:
+            UsageError: `usage`: the first word is neither a subcommand nor an address.
+        """
+        if args[:1] and args[0] in ctx.help_option_names:
+            return super().parse_args(ctx, args)
+        if ctx.resilient_parsing and not args:
+            return super().parse_args(ctx, args)
+        listing = self.commands["list"]
+        assert isinstance(listing, TargetCommand)  # noqa: S101  for the type checker
+        options, arguments, _literal = listing.split(ctx, args)
+        # Options and a URL may stand before the subcommand.
+        words = [index for index in arguments if not addresses.has_scheme(args[index])]
+        word = args[words[0]] if words else ""
+        if self.get_command(ctx, word) and self._has_own_options(ctx, args, options, words[0]):
+            return super().parse_args(ctx, [word, *args[: words[0]], *args[words[0] + 1 :]])
+        if _NAME.fullmatch(word) and not ctx.resilient_parsing:
+            typed = {args[index].partition("=")[0] for index in options}
+            has_other_target = len(arguments) > 1 or bool(typed & {OPTION, "--context"})
+            if (
+                has_other_target
+                and not _is_address(word)
+                and self._has_own_options(ctx, args, options, words[0])
+            ):
+                ctx.ensure_object(Output).json |= "--json" in typed
+                raise suggestions.no_such_command(ctx.command_path, word, self._hint(ctx, word))
+            ctx.meta[_HOST_WORD] = word
+        return super().parse_args(ctx, ["list", *args])
+
+    def _has_own_options(
+        self, ctx: click.Context, args: list[str], options: list[int], end: int
+    ) -> bool:
+        """Return whether `list` knows all options before `end`. Otherwise that may be a value."""
+        known = {name for param in self.commands["list"].get_params(ctx) for name in param.opts}
+        return all(args[index].partition("=")[0] in known for index in options if index < end)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the subcommand. If a word that was taken for a host is none, add a suggestion.
+
+        A bare word can be a host, such as a Compose service, so only the lookup can tell. The
+        error keeps its code, because scripts see it when DNS is down.
+        """
+        try:
+            return super().invoke(ctx)
+        except SturdisError as error:
+            word = ctx.meta.get(_HOST_WORD)
+            if word and (advice := self._advice_after(ctx, error, word)):
+                error.do = advice
+            raise
+
+    def _advice_after(self, ctx: click.Context, error: SturdisError, word: str) -> str:
+        if isinstance(error, TargetError) and isinstance(error.__cause__, socket.gaierror):
+            if _is_address(word):
+                return ""
+            error.what = f"{word!r} is neither a command of `queues` nor a known host"
+            error.why = f"the DNS lookup failed: {error.why}"
+            return f"{self._hint(ctx, word)}\nIf you meant a host, check its name"
+        if isinstance(error, UsageError) and error.code == "usage.address":
+            # The word is not repeated: `host:secret` looks like `prefix:queue`.
+            return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"
+        return ""
+
+    def _hint(self, ctx: click.Context, word: str) -> str:
+        """Return advice for a word that may be a mistyped subcommand, or the name of a queue."""
+        # `host:secret` looks like `prefix:queue`.
+        show = PLAIN.sturdis("queues show", "QUEUE" if ":" in word else word)
+        meant = next((name for name, words in SYNONYMS.items() if word in words), "")
+        if meant := meant or closest(word.lower(), list(self.commands)):
+            did_you_mean = suggestions.did_you_mean(ctx.command_path, meant)
+            return f"{did_you_mean}\nIf you meant a queue, run:\n  {show}"
+        return f"to show the queue with that name, run:\n  {show}"
+
+    def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
+        """Complete the subcommands, or the options of `list`."""
+        if incomplete.startswith("-"):
+            return self.commands["list"].shell_complete(ctx, incomplete)
+        return super().shell_complete(ctx, incomplete)
+
+
+def _is_address(word: str) -> bool:
+    """Return whether a word has a port, or is otherwise clearly meant as a server."""
+    return word == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", word) is not None

@@ -1,22 +1,43 @@
-"""Shell completion for drills, environments, kubectl contexts and queue names.
+"""What Tab offers as values: paths, drills, environments and kubectl contexts.
 
-Errors yield no candidates, since a message would be printed into the user's command line.
+Nothing here connects to a server. Errors yield no candidates, since a message would be printed
+into the user's command line.
 """
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+from sturdis import former
 from sturdis.errors import SturdisError
+
+if TYPE_CHECKING:
+    from click.shell_completion import CompletionItem
 
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
-LOOK_SECONDS = 1.0
-"""Time limit of the search for queue names."""
+VARIABLE = "_STURDIS_COMPLETE"
+"""The completion scripts set this environment variable when they run Sturdis."""
 
-SAMPLE = 100
-"""Number of keys sampled before the scan."""
+_PATH_PLACEHOLDERS = {"DIR", "DIR|ADDRESS", "FILE", "PATH", "STORE", "[STORE]"}
+
+
+class _PathText(click.types.StringParamType):
+    def shell_complete(
+        self, _ctx: click.Context, _param: click.Parameter, incomplete: str
+    ) -> "list[CompletionItem]":
+        from click.shell_completion import CompletionItem
+
+        return [CompletionItem(incomplete, type="file")]
+
+
+def offer_paths(parameters: Iterable[click.Parameter]) -> None:
+    """Complete file names for plain text parameters whose placeholder stands for a path."""
+    for parameter in parameters:
+        if parameter.type is click.STRING and parameter.metavar in _PATH_PLACEHOLDERS:
+            parameter.type = _PathText()
 
 
 def _completer(names: Callable[[click.Context], Iterable[str]]) -> Completer:
@@ -52,21 +73,8 @@ def _contexts(_ctx: click.Context) -> Iterable[str]:
     return kubeconfig.contexts()
 
 
-def _queues(ctx: click.Context) -> Iterable[str]:
-    from sturdis.access.bullmq import search
-    from sturdis.access.reach.server import at_address
-    from sturdis.access.redis import client
-    from sturdis.model.target import TargetRequest
+drills = _completer(_drills)
+environments = _completer(_environments)
+contexts = _completer(_contexts)
 
-    request = TargetRequest(ctx.params.get("target"))
-    server = at_address(request, reads_only=True)
-    try:
-        with server.link(life_seconds=2 * LOOK_SECONDS) as link:
-            result = search.search_queues(link, sample=SAMPLE, seconds=LOOK_SECONDS)
-    except client.RefusedError:
-        return ()
-    return (snapshot.queue.short for snapshot in result.queues if snapshot.queue.db is None)
-
-
-drills, environments = _completer(_drills), _completer(_environments)
-contexts, queue_names = _completer(_contexts), _completer(_queues)
+former.forward(__name__)

@@ -40,12 +40,12 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
     if cost is None:
         return None
     commands = cost.fixed + (cost.per_key + 2 / KEYS_A_STEP) * (keys or 0)
-    more = f"{cost.per_queue} for each queue"
+    more = f"{cost.per_queue} per queue"
     if keys is None and cost.per_key:
-        more += f" and {cost.per_key:g} for each key"
+        more += f" and {cost.per_key:g} per key"
     return (
-        f"cost     {provider} may bill each command: this sends up to about "
-        f"{round(commands, -1):,.0f}, plus {more}"
+        f"Note: {provider} may bill for each Redis command. Sturdis will send up to about "
+        f"{round(commands, -1):,.0f} commands, plus {more}."
     )
 
 

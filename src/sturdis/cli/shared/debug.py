@@ -32,7 +32,7 @@ def option() -> click.Option:
         is_eager=True,
         expose_value=False,
         callback=switch,
-        help="Log requests and decisions to stderr.",
+        help="Log Redis commands and internal decisions to stderr.",
     )
 
 

@@ -27,7 +27,7 @@ expect_option = click.option(
     multiple=True,
     metavar="QUEUE:KEY=VALUE",
     callback=_validate,
-    help="Set maxWait, workers, failures, runsEvery or drained.",
+    help="Set a per-queue rule: maxWait, workers, failures, runsEvery or drained. Can be repeated.",
 )
 
 

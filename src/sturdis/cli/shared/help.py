@@ -1,82 +1,65 @@
-"""The layout of help, `sturdis help`, and hints for words that are no command."""
+"""The layout of every command's help, and `sturdis help`."""
 
 import inspect
 import re
-import textwrap
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, ClassVar
 
 import click
 
-from sturdis.cli.shared import debug
-from sturdis.cli.shared.usage import USAGE, Usage
-from sturdis.errors import UsageError, closest
+from sturdis import former
+from sturdis.cli.shared import debug, suggestions
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.terminal import paint
+from sturdis.cli.shared.usage import Usage, usage_of, usages
+from sturdis.errors import closest
 from sturdis.text.invocation import sturdis
 
 TOPIC = "targets"
-"""`sturdis help targets` describes the options that a command's own help only names."""
-
-FEWEST_FOLDED = 5
-"""A command with fewer shared options than this describes them in its own help."""
-
-HINTS: Mapping[tuple[str, ...], str] = {
-    ("backup", "dump", "save", "snapshot"): (
-        "sturdis archive run TARGET STORE    continuous backup to a folder or a bucket\n"
-        "sturdis copy DIR                    one backup of the data files\n"
-        "sturdis queues export -o FILE       one backup of the jobs, of any server"
-    ),
-    ("recover", "rollback", "undo", "pitr"): (
-        "sturdis restore --help    point-in-time restore from an archive\n"
-        "sturdis repair DIR        repairs a damaged append-only file"
-    ),
-    ("start", "run", "serve"): "sturdis up    starts a local server; -d in the background",
-    ("stop", "kill", "shutdown"): "sturdis down    stops the local server",
-    ("restart",): "sturdis down, then sturdis up -d",
-    ("ps", "info"): "sturdis status    shows the local servers",
-    ("logs", "log"): (
-        "sturdis status         shows the data folder, which holds server.log\n"
-        "sturdis archive log    shows the commands that a server executed\n"
-        "kubectl logs -n NAMESPACE POD    in Kubernetes"
-    ),
-    ("init", "new", "create", "config", "setup"): (
-        "sturdis up           starts a local server; it needs no spec\n"
-        "sturdis spec show    prints a commented spec, to save as sturdis.yaml"
-    ),
-    ("check", "test", "lint", "health", "audit"): (
-        "sturdis verify TARGET    checks that a Redis is safe for BullMQ\n"
-        "sturdis doctor TARGET    finds out why jobs are stuck"
-    ),
-    ("diagnose", "debug", "fix"): "sturdis doctor TARGET    diagnoses a server and its queues",
-    ("deploy", "install", "upgrade"): (
-        "sturdis apply     deploys to Kubernetes\n"
-        "sturdis render    writes the files for GitOps, Helm or Compose"
-    ),
-    ("scale", "resize"): (
-        "sturdis advise    estimates headroom and suggests how to scale\n"
-        "sturdis grow      expands a volume in Kubernetes"
-    ),
-    ("move",): "sturdis migrate --from ADDRESS --to ADDRESS",
-    ("jobs", "list", "ls", "top"): "sturdis queues    lists the queues and their jobs",
-    ("ui", "dashboard"): "sturdis queues board    serves bull-board",
-    ("shell", "exec", "redis-cli", "ping"): "sturdis cli [COMMAND]    sends a Redis command",
-}
-"""Maps command names from other tools to the equivalent Sturdis commands."""
-
-QUEUE_TASKS = ("board", "clean", "export", "find", "pause", "promote", "remove", "resume", "retry")
-"""Subcommands of `queues` that people type without it."""
+"""`sturdis help targets` explains how a command finds its server."""
 
 
 class SharedOption(click.Option):
     """An option that selects the server or logs in, and means the same in every command."""
 
 
-class FoldingCommand(click.Command):
-    """A command whose help begins with an example, and only names the shared options."""
+class PrintedHelp(click.Command):
+    """A command that prints its help through `Output`, with colored headings."""
+
+    def get_help_option(self, ctx: click.Context) -> click.Option | None:
+        """Return click's option, with our text and our way to print."""
+        option = super().get_help_option(ctx)
+        if option:
+            option.help, option.callback = "Show this help.", _print_help
+        return option
+
+    def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the usage line."""
+        pieces = " ".join((ctx.command_path, *self.collect_usage_pieces(ctx)))
+        formatter.write(f"{paint('Usage:', 'green')} {pieces}\n")
+
+
+def _print_help(ctx: click.Context, _option: click.Parameter, is_asked: bool) -> None:
+    if is_asked and not ctx.resilient_parsing:
+        Output().text(ctx.get_help())
+        ctx.exit()
+
+
+class FoldingCommand(PrintedHelp):
+    """A command whose help has a description, examples, options by importance, and its guide."""
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Add `--debug`, in the way that click adds `--help`."""
         help_option = super().get_params(ctx)[len(self.params) :]
         return [*self.params, debug.option(), *help_option]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments. During Tab completion, parameters that take a path offer files."""
+        if ctx.resilient_parsing:
+            from sturdis.cli.shared.completion import offer_paths
+
+            offer_paths(self.params)
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Log the command, and run it."""
@@ -85,90 +68,131 @@ class FoldingCommand(click.Command):
         return super().invoke(ctx)
 
     def format_help_text(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the summary, the example and the usual options, and then the details."""
-        usage = _usage_of(ctx)
-        summary, _, details = inspect.cleandoc(self.help or "").partition("\n\n")
-        _write_paragraphs(formatter, f"{summary} Changes data." if usage.changes_data else summary)
-        with formatter.section("Example"):
-            # Not wrapped, so that it can be pasted.
-            formatter.write(f"  {ctx.command_path} {usage.example}".rstrip() + "\n")
-        by_name = {name: option for option in self.params for name in option.opts}
-        _write_options(formatter, ctx, "Options", [by_name[name] for name in usage.usual.split()])
-        _write_paragraphs(formatter, details)
+        """Write the description and the examples."""
+        usage = usage_of(ctx)
+        formatter.write_paragraph()
+        formatter.write_text(description(self, usage))
+        write_examples(formatter, ctx.command_path, usage.examples)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the options that change data, the rare ones, and the names of the shared ones."""
-        usage = _usage_of(ctx)
-        changing, rare, shared = [], [], []
-        for option in self.get_params(ctx):
-            if not isinstance(option, click.Option) or set(option.opts) & set(usage.usual.split()):
-                continue
-            if set(option.opts) & set(usage.changing.split()):
-                changing.append(option)
-            elif isinstance(option, SharedOption):
-                shared.append(option)
-            else:
-                rare.append(option)
-        if len(shared) < FEWEST_FOLDED:
+        """Write the usual options, those that change data, the rare ones and the shared ones."""
+        usage = usage_of(ctx)
+        options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
+        by_name = {name: option for option in options for name in option.opts}
+        usual = [by_name[name] for name in usage.usual.split()]
+        changing = [by_name[name] for name in usage.changing.split()]
+        others = [option for option in options if option not in (*usual, *changing)]
+        shared = [option for option in others if isinstance(option, SharedOption)]
+        rare = [option for option in others if option not in shared]
+        # Without a target, the shared options only choose the config file and the namespace.
+        if "--target" not in by_name:
             rare, shared = [*shared, *rare], []
-        _write_options(formatter, ctx, "Options that change data", changing)
-        _write_options(formatter, ctx, "More options" if usage.usual else "Options", rare)
-        if shared:
-            _write_names(formatter, f"Target options (see `{sturdis()} help {TOPIC}`)", shared)
+        if not usual:
+            usual, rare = rare, []
+        write_options(formatter, ctx, "Options", usual)
+        write_options(formatter, ctx, "Options that change data", changing)
+        write_options(formatter, ctx, "More options", rare)
+        write_options(formatter, ctx, "Connection options", shared)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Say where to read more."""
+        write_heading(formatter, "Learn more")
+        formatter.write(f"  Guide: docs/{usage_of(ctx).guide} in the Sturdis repository\n")
+        if any(
+            isinstance(param, SharedOption) and "--target" in param.opts for param in self.params
+        ):
+            formatter.write(f"  Redis URLs and defaults: {_command(f'{sturdis()} help {TOPIC}')}\n")
 
 
 class FoldingGroup(FoldingCommand, click.Group):
-    """A verb with subcommands, whose help lists those that change data apart."""
+    """A command with subcommands. Its help lists those that change data separately."""
 
     command_class = FoldingCommand
 
+    aliases: ClassVar[Mapping[str, str]] = {}
+    """Other names of subcommands."""
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return a subcommand by its name or alias."""
+        return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the subcommand, under its own name. For a typo, suggest one.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        name = self.aliases.get(args[0], args[0])
+        if name not in self.commands and not ctx.resilient_parsing and not name.startswith("-"):
+            ctx.ensure_object(Output).json |= "--json" in args
+            similar = closest(name, list(self.commands))
+            hint = suggestions.did_you_mean(ctx.command_path, similar) if similar else ""
+            raise suggestions.no_such_command(ctx.command_path, name, hint)
+        return super().resolve_command(ctx, [name, *args[1:]])
+
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the subcommands in the order of `USAGE`, which has the usual ones first."""
+        """List the subcommands in the order of `usage.toml`, which has the usual ones first."""
         harmless: list[tuple[str, str]] = []
         changing: list[tuple[str, str]] = []
-        for path, usage in USAGE.items():
+        for path, usage in usages().items():
             verb, _, name = path.partition(" ")
             if verb == ctx.info_name and name:
-                row = name, self.commands[name].get_short_help_str(formatter.width)
+                summary = inspect.cleandoc(self.commands[name].help or "").partition("\n\n")[0]
+                row = with_aliases(name, self.aliases), summary
                 (changing if usage.changes_data else harmless).append(row)
-        for title, rows in (("Commands", harmless), ("Commands that change data", changing)):
-            if rows:
-                with formatter.section(title):
-                    formatter.write_dl(rows)
+        write_rows(formatter, "Commands", harmless)
+        write_rows(formatter, "Commands that change data", changing)
 
 
-def _usage_of(ctx: click.Context) -> Usage:
-    root = ctx.find_root().command_path
-    return USAGE.get(ctx.command_path.removeprefix(root).strip(), Usage(""))
+def description(command: click.Command, usage: Usage) -> str:
+    """Return a command's summary, whether it changes data, and its details."""
+    summary, gap, details = inspect.cleandoc(command.help or "").partition("\n\n")
+    if usage.changes_data:
+        summary += " This command changes data."
+    return summary + gap + details
 
 
-def _write_paragraphs(formatter: click.HelpFormatter, text: str) -> None:
-    if text:
-        formatter.write_paragraph()
+def with_aliases(name: str, aliases: Mapping[str, str]) -> str:
+    """Return a command's name as a list of commands shows it: `list, ls`."""
+    return ", ".join((name, *(alias for alias, meant in aliases.items() if meant == name)))
+
+
+def _command(text: str) -> str:
+    return paint(text, "command")
+
+
+def write_heading(formatter: click.HelpFormatter, title: str) -> None:
+    """Start a section."""
+    formatter.write(f"\n{paint(f'{title}:', 'green')}\n")
+
+
+def write_examples(
+    formatter: click.HelpFormatter, path: str, examples: Iterable[Sequence[str]]
+) -> None:
+    """Write pairs of a purpose and arguments. They are not wrapped, so that they can be pasted."""
+    write_heading(formatter, "Examples")
+    for purpose, arguments in examples:
+        formatter.write(f"  # {purpose}\n  {_command(f'{path} {arguments}'.rstrip())}\n")
+
+
+def write_rows(formatter: click.HelpFormatter, title: str, rows: Sequence[tuple[str, str]]) -> None:
+    """Write a section of names with their descriptions, if there are any."""
+    if rows:
+        write_heading(formatter, title)
         with formatter.indentation():
-            formatter.write_text(text)
+            formatter.write_dl([(paint(name, "bold"), text) for name, text in rows], col_max=24)
 
 
-def _write_options(
+def write_options(
     formatter: click.HelpFormatter,
     ctx: click.Context,
     title: str,
     options: Iterable[click.Parameter],
 ) -> None:
-    if rows := [row for option in options if (row := help_row(option, ctx))]:
-        with formatter.section(title):
-            formatter.write_dl(rows)
-
-
-def _write_names(
-    formatter: click.HelpFormatter, title: str, options: Iterable[click.Parameter]
-) -> None:
-    with formatter.section(title):
-        # click's own wrapping would break a name at its hyphens.
-        names = " ".join("/".join(option.opts) for option in options)
-        width = formatter.width - formatter.current_indent
-        for line in textwrap.wrap(names, width, break_on_hyphens=False):
-            formatter.write_text(line)
+    """Write a section of options, if there are any."""
+    write_rows(formatter, title, [row for option in options if (row := help_row(option, ctx))])
 
 
 def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
@@ -177,26 +201,11 @@ def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | N
     return row and (row[0], re.sub(r"  \[[\d.<=]*x[<>=][\d.<=]*\]$", "", row[1]))
 
 
-def unknown_command(word: str, known: list[str]) -> UsageError | None:
-    """Return an error that names the command that `word` probably means; None without a guess."""
-    hint = next((hint for words, hint in HINTS.items() if word in words), "")
-    hint = hint.replace("sturdis ", f"{sturdis()} ")
-    if not hint and word in QUEUE_TASKS:
-        hint = f"{sturdis()} queues {word} --help"
-    if not hint and (similar := closest(word, known)):
-        hint = f"{sturdis()} {similar} --help"
-    if not hint:
-        return None
-    why = f"`{sturdis()} --help` lists the commands"
-    return UsageError("usage", f"sturdis has no command {word!r}", why=why, do=hint)
-
-
 def help_text(root: click.Context, words: list[str]) -> str:
     """Return the help of the command that `words` name, without running or parsing anything.
 
     Raises:
         UsageError: `usage`, with a hint.
-        click.UsageError: There is no such command.
     """
     if words == [TOPIC]:
         return _targets_text(root)
@@ -217,6 +226,8 @@ def _targets_text(ctx: click.Context) -> str:
 
     formatter = ctx.make_formatter()
     formatter.write_text(ABOUT_TARGETS)
-    formatter.write_paragraph()
-    formatter.write_dl([row for option in shared_options() if (row := help_row(option, ctx))])
+    write_options(formatter, ctx, "Connection options", shared_options())
     return formatter.getvalue().rstrip("\n")
+
+
+former.forward(__name__)

@@ -31,7 +31,7 @@ ignore_option = click.option(
     multiple=True,
     metavar="ID[:QUEUE]",
     callback=_validate,
-    help="Accept a finding; may be repeated.",
+    help="Ignore a finding by its ID, optionally for a single queue. Can be repeated.",
 )
 
 
@@ -42,7 +42,8 @@ def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tup
     spec, error = (named, None) if named else load_rules()
     if error:
         output.warning(
-            f"{error.what}, so only its valid rules apply; {sturdis()} spec show    says why"
+            f"{error.what}, so only its valid rules apply. For details, run `{sturdis()} spec "
+            "show`."
         )
     return *typed, *spec.ignore
 
@@ -59,5 +60,7 @@ def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subj
     for rule in ignore.parse(typed).rules:
         if not any(rule.matches(*subject) for subject in subjects):
             close = "" if rule.id in known else closest(rule.id, sorted(known))
-            hint = f'; did you mean "{close}"?' if close else ""
-            output.warning(f"--ignore {units.printable(str(rule))} matches no finding{hint}")
+            hint = f'. Did you mean "{close}"?' if close else ""
+            output.warning(
+                f"--ignore {units.printable(str(rule))} does not match any finding{hint}"
+            )

@@ -8,11 +8,11 @@ import os
 import shutil
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
 from sturdis.access import debug_log, system
+from sturdis.access.local import clock
 from sturdis.cli.shared import terminal
 from sturdis.text.units import capitalized
 
@@ -61,7 +61,7 @@ class _Line:
     def _animate(self) -> None:
         pause, frames = QUIET_SECONDS, None
         while True:
-            time.sleep(pause)
+            clock.sleep(pause)
             pause = FRAME_SECONDS
             with self.lock:
                 step = self._current()

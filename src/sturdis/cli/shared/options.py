@@ -65,7 +65,7 @@ def json_option(command: Command) -> Command:
         expose_value=False,
         is_eager=True,
         callback=switch,
-        help="Print JSON.",
+        help="Print the result as JSON.",
     )(command)
 
 
@@ -78,7 +78,9 @@ def _named_server() -> str | None:
     return place if isinstance(place, str) and "://" in place else None
 
 
-def _store_of_up() -> str:
+def _store_of_up() -> str | None:
+    if click.get_current_context().resilient_parsing:
+        return None
     from sturdis.access.local import archives
 
     # Click handles the typed parameters first, so the server is known by now.
@@ -113,7 +115,8 @@ def key_option(command: Command) -> Command:
         "recipients",
         multiple=True,
         metavar="PUBLIC_KEY",
-        help="With --key-file: also encrypt for this key, such as one in a safe; repeatable.",
+        help="Also encrypt for this public key, such as an offline recovery key. Requires "
+        "--key-file. Can be repeated.",
     )(with_keys)
     return click.option(
         "--key-file",
@@ -121,23 +124,26 @@ def key_option(command: Command) -> Command:
         type=click.Path(readable=False),
         multiple=True,
         metavar="FILE",
-        help="Key of an encrypted archive, from age-keygen; repeatable (or: STURDIS_KEY_FILE).",
+        help="Key file for an encrypted backup, created with age-keygen. Can be repeated "
+        "(default: $STURDIS_KEY_FILE).",
     )(with_recipients)
 
 
 loading_server_option = click.option(
     "--server",
     metavar="PATH",
-    help="Redis or Valkey program that loads the archive (default: an installed one).",
+    help="Redis or Valkey binary that loads the backup (default: an installed one).",
 )
 
 verbose_option = click.option(
-    "-v", "--verbose", is_flag=True, help="Also show the passed checks, with their evidence."
+    "-v", "--verbose", is_flag=True, help="Also show the checks that passed, with their evidence."
 )
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
-dry_run_option = click.option("--dry-run", is_flag=True, help="Show the plan; change nothing.")
+dry_run_option = click.option(
+    "--dry-run", is_flag=True, help="Show what would happen without changing anything."
+)
 
 
 def _choose_spec(ctx: click.Context, _parameter: click.Parameter, path: Path | None) -> Path | None:
@@ -159,7 +165,7 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
         type=click.Path(path_type=Path),
         metavar="FILE",
         callback=_choose_spec,
-        help=f"Spec file; - is stdin (default: {default}).",
+        help=f"Config file to use, or - for stdin (default: {default}).",
     )
     environment = click.option(
         "--env",
@@ -167,7 +173,7 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
         cls=SharedOption,
         metavar="NAME",
         shell_complete=completion.environments,
-        help="Environment in the spec (default: the base).",
+        help="Environment to use from the config file (default: the top-level settings).",
     )
     return lambda command: spec(environment(command))
 
@@ -215,9 +221,10 @@ class ContextName(_StringParamType):
         if not value:
             raise UsageError(
                 "usage",
-                "the context is empty",
-                why="perhaps it came from a variable that is not set",
-                do="kubectl config get-contexts    lists them",
+                "--context is empty",
+                why="the value may come from an environment variable that is not set",
+                do="pass the name of a kubectl context. To list them, run:\n"
+                "  kubectl config get-contexts",
             )
         return str(value)
 
@@ -271,13 +278,13 @@ class ReachOptions:
 
         if address is not None and addresses.parse(address).password is not None:
             output.warning(
-                "every user of this machine can see the password in the address in the list of"
-                f" processes; use {PASSWORD_VARIABLE} instead"
+                "other users of this machine can see the password in the process list. Put it in "
+                f"{PASSWORD_VARIABLE} instead of the address."
             )
         if self.tls.insecure:
             output.warning(
-                "--tls-insecure: the server is not verified, so whoever can intercept the "
-                "connection gets the password and the jobs"
+                "--tls-insecure skips certificate verification. Anyone who can intercept the "
+                "connection can read your password and jobs."
             )
         commands = replace(typed, password_file=self.password_file)
         password = self._password(output)
@@ -337,9 +344,10 @@ class ReachOptions:
         if self.tls != NO_FILES:
             raise UsageError(
                 "usage",
-                "--tls-… cannot be combined with --context",
-                why="the connection goes through the API server, as the kubeconfig says",
-                do="leave the --tls-… options out",
+                "the --tls-* options cannot be combined with --context",
+                why="the connection goes through the Kubernetes API server, and uses the TLS "
+                "settings in your kubeconfig",
+                do="remove the --tls-* options",
             )
         commands = replace(typed, password_file=self.password_file)
         return ClusterRequest(where.context, where.namespace, self._password(output), commands)
@@ -352,8 +360,9 @@ class ReachOptions:
         read = passwords.read_password(self.password_file)
         if read.readable_by_all:
             output.warning(
-                f"every user of this machine can read the password in {self.password_file};"
-                f" run {shell_command('chmod', 'o-r', self.password_file)}"
+                f"other users of this machine can read the password in {self.password_file}",
+                do="restrict the file's permissions:\n"
+                f"  {shell_command('chmod', 'o-r', self.password_file)}",
             )
         return read.password
 
@@ -374,16 +383,17 @@ class ClusterOptions:
         if self.context is not None and target is not None:
             raise UsageError(
                 "usage",
-                "two targets are named",
-                why="one by its address, one with --context",
-                do="leave one of them out",
+                "both an address and --context were given",
+                why="the command can only work on one server",
+                do="remove either the address or --context",
             )
         if self.context is None and self.namespace is not None:
             raise UsageError(
                 "usage",
-                "-n needs --context",
-                why="a namespace is part of a cluster, and no cluster is named",
-                do="add --context CONTEXT; kubectl config get-contexts    lists them",
+                "--namespace requires --context",
+                why="a namespace belongs to a Kubernetes cluster, and no cluster was selected",
+                do="add --context CONTEXT. To list your contexts, run:\n"
+                "  kubectl config get-contexts",
             )
         return self.context is not None
 
@@ -402,7 +412,7 @@ def cluster_options(command: Command) -> Command:
         cls=SharedOption,
         type=CONTEXT,
         metavar="CONTEXT",
-        help="Work on the deployment in this kubectl context.",
+        help="Connect to the deployment in this kubectl context instead of an address.",
     )
     return context(namespace_option(gathered))
 
@@ -412,24 +422,38 @@ namespace_option = click.option(
     "--namespace",
     cls=SharedOption,
     metavar="NAMESPACE",
-    help="Kubernetes namespace (default: from the spec).",
+    help="Kubernetes namespace of the deployment (default: from sturdis.yaml).",
 )
 
 current_context_option = click.option(
-    "--context", type=CONTEXT, metavar="CONTEXT", help="kubectl context (default: the current one)."
+    "--context",
+    type=CONTEXT,
+    metavar="CONTEXT",
+    help="kubectl context to use (default: the current context).",
 )
 """`--context` for the verbs that work only in Kubernetes."""
 
 REACH_OPTIONS = tuple(
     click.option(name, cls=SharedOption, metavar=metavar, is_flag=metavar is None, help=text)
     for name, metavar, text in (
-        ("--password-file", "FILE", f"Password file; - prompts (default: ${PASSWORD_VARIABLE})."),
+        (
+            "--password-file",
+            "FILE",
+            (
+                "Read the password from this file, or prompt for it with - (default: "
+                f"${PASSWORD_VARIABLE})."
+            ),
+        ),
         ("--tls-ca", "FILE", "Additional CA certificates to trust (PEM)."),
-        ("--tls-cert", "FILE", "Client certificate (PEM)."),
-        ("--tls-key", "FILE", "Key of the client certificate (PEM)."),
-        ("--tls-server-name", "NAME", "Name in the server's certificate (default: the host)."),
+        ("--tls-cert", "FILE", "Client certificate for mutual TLS (PEM)."),
+        ("--tls-key", "FILE", "Private key for the client certificate (PEM)."),
+        (
+            "--tls-server-name",
+            "NAME",
+            "Host name to expect in the server's certificate (default: the host in the address).",
+        ),
         ("--tls-insecure", None, "Do not verify the server's certificate."),
-        ("--master-name", "NAME", "Sentinel master name, if there are several."),
+        ("--master-name", "NAME", "Name of the master to use when Sentinel monitors several."),
     )
 )
 
@@ -464,5 +488,5 @@ def listen_address(
         return None
     host, _colon, port = value.rpartition(":")
     if not port.isdecimal() or int(port) >= 1 << 16:
-        raise click.BadParameter(f"{port!r} is not a port from 0 to 65535.")
+        raise click.BadParameter(f"{port!r} is not a port number between 0 and 65535.")
     return host or "127.0.0.1", int(port)

@@ -18,12 +18,19 @@ if TYPE_CHECKING:
 OPTION = "--target"
 
 ABOUT_TARGETS = (
-    f"TARGET is {addresses.FORMS}. Without one, commands use $STURDIS_TARGET, then the server of "
-    f"`{sturdis()} up`; read-only commands then try $REDIS_URL, $REDIS_HOST and .env.\n\n"
-    "With --context, the target is the spec's deployment in that Kubernetes cluster. The spec is "
-    "--spec, else $STURDIS_SPEC, else ./sturdis.yaml or .yml, else the file from which the "
-    "manifests in this directory were rendered, else the defaults. The server of "
-    f"`{sturdis()} up` is compared with the spec that it was started with."
+    f"TARGET is the address of a Redis server: {addresses.FORMS}.\n"
+    "\n"
+    "Without an address, a command uses $STURDIS_TARGET, and then the local server started by "
+    f"`{sturdis()} up`. Read-only commands then also try $REDIS_URL, $REDIS_HOST, .env.local and "
+    ".env.\n"
+    "\n"
+    "With --context, a command connects to the deployment that your config file describes, in "
+    "that Kubernetes cluster.\n"
+    "\n"
+    "Sturdis looks for the config file in this order: --spec, $STURDIS_SPEC, ./sturdis.yaml or "
+    "./sturdis.yml, and the file that the manifests in this directory were rendered from. If "
+    "there is none, it uses the defaults. The local server is always compared with the config "
+    "that it was started with."
 )
 
 
@@ -105,7 +112,11 @@ class TargetCommand(FoldingCommand):
 
 
 def _target_option() -> SharedOption:
-    return SharedOption([OPTION], metavar="ADDRESS", help="The server; the same as TARGET.")
+    return SharedOption(
+        [OPTION],
+        metavar="ADDRESS",
+        help="Address of the Redis server. This is the same as passing TARGET.",
+    )
 
 
 def shared_options() -> list[click.Parameter]:
@@ -125,9 +136,10 @@ def several_targets(ctx: click.Context) -> UsageError:
     """Return the error that a command line names more than one server."""
     return UsageError(
         "usage",
-        "more than one target is named",
-        why=f"`{ctx.command_path}` works on one server",
-        do=f"name it once; {ctx.command_path} --help",
+        "more than one address was given",
+        why=f"`{ctx.command_path}` works on a single server",
+        do="pass only one address. To see the expected arguments, run:\n"
+        f"  {ctx.command_path} --help",
     )
 
 
@@ -140,21 +152,22 @@ def refuse_addresses(words: Iterable[str]) -> None:
     if any(map(addresses.resembles_address, words)):
         raise UsageError(
             "usage.address",
-            "an argument looks like an address, but does not begin with a Redis scheme",
-            why="it would be taken for the name of a queue, a folder or a command",
-            do="write redis://HOST:PORT; for such a name put -- before it, for a folder ./",
+            "an argument looks like an address, but does not start with redis://",
+            why="without a scheme, it would be treated as a queue name, a directory or a command",
+            do="write the address as redis://HOST:PORT. If it really is a name, put -- before "
+            "it. If it is a directory, start it with ./",
         )
 
 
 def _not_in_kubernetes(ctx: click.Context) -> UsageError:
     return UsageError(
         "usage",
-        f"`{ctx.command_path}` does not take --context",
-        why="it works on a server at an address, not through a cluster's API server",
-        do=f"name the server's address; {ctx.command_path} --help",
+        f"`{ctx.command_path}` does not support --context",
+        why="this command connects directly to an address, not through the Kubernetes API server",
+        do=f"pass the server's address instead. For examples, run:\n  {ctx.command_path} --help",
     )
 
 
 def announce(output: Output, server: "Reached") -> None:
     """Print to stderr which server is about to be changed, and where its name came from."""
-    output.aside(f"server   {server.described}")
+    output.aside(f"Server: {server.described}")

@@ -16,7 +16,7 @@ def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
     """Print to stderr why REDIS_URL is not used; a warning, unless the user typed the target."""
     is_typed = isinstance(request, ClusterRequest) or request.address is not None
     if text := explain(request, os.environ, () if is_typed else running.find()):
-        output.aside(f"note: {text}") if is_typed else output.warning(text)
+        output.aside(f"Note: {text}") if is_typed else output.warning(text)
 
 
 def warn_of_inherited(output: Output) -> None:
@@ -24,8 +24,8 @@ def warn_of_inherited(output: Output) -> None:
     variables = (targets.HOST_VARIABLE, targets.PORT_VARIABLE)
     if names := [name for name in variables if os.environ.get(name)]:
         output.warning(
-            f"the command inherits {' and '.join(names)}, which may name another server; "
-            f"have it connect to ${URL_VARIABLE}"
+            f"the command inherits {' and '.join(names)}, which may point to another server. Make "
+            f"sure that it connects to ${URL_VARIABLE}."
         )
 
 
@@ -36,9 +36,9 @@ def explain(
     variable = next((name for name in targets.APPLICATION_VARIABLES if environ.get(name)), None)
     if variable is None:
         return ""
-    unused = f"{variable} is set, but not used"
+    unused = f"{variable} is ignored"
     if isinstance(request, ClusterRequest):
-        return f"{unused}: --context names the target"
+        return f"{unused} because --context selects the server."
     try:
         chosen = targets.choose(replace(request, fallbacks=()), environ, found)
     except SturdisError:  # either the variable is used as a fallback, or the command fails anyway
@@ -49,12 +49,12 @@ def explain(
     if chosen.origin == targets.TYPED:
         # Under `up -- COMMAND`, the variable is ours, and only repeats STURDIS_TARGET.
         is_ours = named is not None and environ.get(TARGET_VARIABLE) == str(named.without_login())
-        return "" if is_ours else f"{unused}: the command line names another target"
+        return "" if is_ours else f"{unused} because the command line specifies another server."
     shown = chosen.address.without_login()
     how = f'"${URL_VARIABLE}"' if variable == URL_VARIABLE else "redis://HOST:PORT"
     return (
-        f"{unused}: {chosen.origin} takes precedence, so the target is {shown}; "
-        f"for the other server, set {TARGET_VARIABLE}={how}"
+        f"{unused} because {chosen.origin} takes precedence, so this command uses {shown}. To use "
+        f"the other server, set {TARGET_VARIABLE}={how}"
     )
 
 

@@ -13,7 +13,7 @@ def heartbeat_url(typed: str | None, variable: str) -> str | None:
     """Return the one URL of a heartbeat, or None; errors as for `urls`."""
     given = urls([typed] if typed is not None else [], variable)
     if given[1:]:
-        raise click.BadParameter("there is more than one URL.", param_hint="'--heartbeat'")
+        raise click.BadParameter("only one URL is allowed.", param_hint="'--heartbeat'")
     return next(iter(given), None)
 
 
@@ -28,10 +28,14 @@ def urls(typed: Sequence[str], variable: str) -> list[str]:
         try:
             text = Path(word[1:]).read_text("utf-8-sig") if word.startswith("@") else word
         except (OSError, ValueError) as error:
-            raise _no_url(getattr(error, "strerror", None) or "it is not text") from error
+            raise _no_url(
+                getattr(error, "strerror", None) or "the file is not a text file"
+            ) from error
         lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
         if not lines:
-            raise _no_url("it is empty; perhaps it came from a variable that is not set")
+            raise _no_url(
+                "the value or file is empty, which can mean that an environment variable is not set"
+            )
         given += lines
     return given
 
@@ -39,7 +43,7 @@ def urls(typed: Sequence[str], variable: str) -> list[str]:
 def _no_url(why: str) -> UsageError:
     return UsageError(
         "usage",
-        "a value or file of --notify or --heartbeat has no URL",
+        "cannot read a URL for --notify or --heartbeat",
         why=why,
-        do="give a URL, or @FILE with one URL in each line",
+        do="pass a URL, or @FILE for a file with one URL per line",
     )

@@ -30,7 +30,13 @@ IMAGE_REFERENCE = (
 )
 """The grammar of OCI image references: [HOST[:PORT]/]PATH[:TAG][@DIGEST]."""
 
-DISPLAY_NAME = "^[A-Za-z0-9][-A-Za-z0-9 ._/:()]*$"
+_NOT_ASCII = (
+    r"\u00a1-\u061b\u061d-\u200d\u2010-\u2027\u202f-\u2065\u206a-\ud7ff\ue000-\ufefe\uff00-\ufffd"
+    "\U00010000-\U0010ffff"  # no escape for these works in both Python and JSON Schema
+)
+"""Characters of any script, without the line breaks and the controls of text direction."""
+
+DISPLAY_NAME = f"^[A-Za-z0-9{_NOT_ASCII}][-A-Za-z0-9 ._/:(){_NOT_ASCII}]*$"
 """A name for people that is safe in any message."""
 
 ONE_WORD = "^[!-~]+$"

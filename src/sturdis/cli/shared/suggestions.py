@@ -1,0 +1,217 @@
+"""Errors for mistyped command lines, which suggest what was probably meant and run nothing."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+
+import click
+
+from sturdis.cli.shared.usage import usage_of
+from sturdis.errors import UsageError, closest
+from sturdis.text.invocation import sturdis
+from sturdis.text.redaction import without_passwords
+
+HINTS: Mapping[tuple[str, ...], str] = {
+    ("dump", "save", "snapshot"): (
+        "to back up continuously to a directory or a bucket, run:\n"
+        "  sturdis archive run TARGET STORE\n"
+        "To copy the data files once:\n"
+        "  sturdis copy DIR\n"
+        "To save the jobs of any server once:\n"
+        "  sturdis queues export -o FILE"
+    ),
+    ("recover", "rollback", "undo", "pitr"): (
+        "to restore from a backup, see:\n"
+        "  sturdis restore --help\n"
+        "To repair a damaged append-only file:\n"
+        "  sturdis repair DIR"
+    ),
+    ("start", "run", "serve"): "to start a local server, run:\n  sturdis up",
+    ("stop", "kill", "shutdown"): "to stop the local server, run:\n  sturdis down",
+    ("restart",): ("stop the local server:\n  sturdis down\nThen start it again:\n  sturdis up -d"),
+    ("ps", "info"): "to show the local servers, run:\n  sturdis status",
+    ("logs", "log"): (
+        "the local server writes server.log in its data directory. To find that directory, run:\n"
+        "  sturdis status\n"
+        "To list the Redis commands recorded in a backup:\n"
+        "  sturdis archive log\n"
+        "To read a pod's log:\n"
+        "  kubectl logs -n NAMESPACE POD"
+    ),
+    ("init", "new", "create", "config", "setup"): (
+        "a local server needs no config file. To start one, run:\n"
+        "  sturdis up\n"
+        "To print a commented config that you can save as sturdis.yaml:\n"
+        "  sturdis spec show"
+    ),
+    ("check", "test", "lint", "health", "audit"): (
+        "to check whether a Redis is safe for BullMQ, run:\n"
+        "  sturdis verify TARGET\n"
+        "To find out why jobs are stuck:\n"
+        "  sturdis doctor TARGET"
+    ),
+    ("diagnose", "debug", "fix"): (
+        "to diagnose a server and its queues, run:\n  sturdis doctor TARGET"
+    ),
+    ("deploy", "install", "upgrade"): (
+        "to deploy to Kubernetes, see:\n"
+        "  sturdis apply --help\n"
+        "To generate files for GitOps, Helm or Compose:\n"
+        "  sturdis render --help"
+    ),
+    ("scale", "resize"): (
+        "to find out whether and how to scale, run:\n"
+        "  sturdis advise\n"
+        "To expand a volume in Kubernetes, see:\n"
+        "  sturdis grow --help"
+    ),
+    ("move",): "to move all data to another server, see:\n  sturdis migrate --help",
+    ("jobs", "list", "ls", "top"): "to list the queues and their jobs, run:\n  sturdis queues",
+    ("ui", "dashboard"): "to browse jobs in bull-board, run:\n  sturdis queues board",
+    ("shell", "exec", "redis-cli", "ping"): "to open a Redis prompt, run:\n  sturdis cli",
+}
+"""Maps command names from other tools to the equivalent Sturdis commands."""
+
+QUEUE_TASKS = ("board", "clean", "export", "find", "pause", "promote", "remove", "resume", "retry")
+"""Subcommands of `queues` that people type without it."""
+
+_NEVER_SUGGESTED = ("--yes", "--no-export", "--adopt", "--tls-insecure")
+"""Options that skip a safeguard."""
+
+_ADDRESS_OPTIONS = {
+    "--host": "host", "--hostname": "host", "-H": "host", "--port": "port", "-p": "port",
+    "--db": "db", "--database": "db", "--user": "user", "--username": "user",
+}  # fmt: skip
+"""Options with which other tools take a part of the address."""
+
+_URL_OPTIONS = ("--url", "--uri", "-u", "--redis", "--redis-url")
+_TLS_OPTIONS = ("--tls", "--ssl")
+_PASSWORD_OPTIONS = ("--password", "--pass", "--auth", "-a")
+
+
+def unknown_command(word: str, known: list[str]) -> UsageError | None:
+    """Return an error that names the command that `word` probably means; None without a guess."""
+    hint = next((hint for words, hint in HINTS.items() if word in words), "")
+    hint = hint.replace("  sturdis ", f"  {sturdis()} ")
+    if not hint and word in QUEUE_TASKS:
+        hint = did_you_mean(f"{sturdis()} queues", word)
+    if not hint and (similar := closest(word, known)):
+        hint = did_you_mean(sturdis(), similar)
+    if not hint:
+        return None
+    return no_such_command(sturdis(), word, hint)
+
+
+def no_such_command(path: str, word: str, hint: str = "") -> UsageError:
+    """Return the error that `word` is not a subcommand of the command line `path`."""
+    listing = "To list all commands" if hint else "to list all commands, run"
+    return UsageError(
+        "usage",
+        f"unknown command {without_passwords(word, typed=[word])!r}",
+        why=f"`{path}` has no command with that name",
+        do=f"{hint}\n{listing}:\n  {path} --help".lstrip("\n"),
+    )
+
+
+def did_you_mean(path: str, command: str) -> str:
+    """Return advice that points to a command's help, since the command itself may change data."""
+    return f"did you mean `{command}`? To see its options, run:\n  {path} {command} --help"
+
+
+def usage_error(error: click.UsageError, arguments: Sequence[str]) -> UsageError:
+    """Return one of click's errors in our form."""
+    ctx = error.ctx
+    path = ctx.command_path if ctx else sturdis()
+    do = f"to see the options and examples, run:\n  {path} --help"
+    message = error.format_message()
+    if isinstance(error, click.NoSuchOption) and ctx:
+        if connection_error := _connection_option(error.option_name, ctx, arguments):
+            return connection_error
+        message = f"unknown option {error.option_name}"
+        if similar := closest(error.option_name, _harmless_options(ctx)):
+            do = f"did you mean {similar}? To see all options, run:\n  {path} --help"
+    what = without_passwords(message, typed=arguments).splitlines()[0].removesuffix(".")
+    usage = " ".join((path, *ctx.command.collect_usage_pieces(ctx))) if ctx else f"{path} COMMAND"
+    return UsageError("usage", what[:1].lower() + what[1:], why=f"the usage is `{usage}`", do=do)
+
+
+def _harmless_options(ctx: click.Context) -> list[str]:
+    unsafe = {*usage_of(ctx).changing.split(), *_NEVER_SUGGESTED}
+    return [name for name in _option_names(ctx) if name.startswith("--") and name not in unsafe]
+
+
+def _option_names(ctx: click.Context) -> Iterable[str]:
+    for option in ctx.command.get_params(ctx):
+        if isinstance(option, click.Option) and not option.hidden:
+            yield from option.opts
+
+
+def _connection_option(
+    name: str, ctx: click.Context, arguments: Sequence[str]
+) -> UsageError | None:
+    """Return an error with the equivalent URL, if `name` is how other tools take a server."""
+    from sturdis.model.address import PASSWORD_VARIABLE
+
+    own_options = set(_option_names(ctx))
+    if "--password-file" in own_options and name in _PASSWORD_OPTIONS:
+        return UsageError(
+            "usage",
+            f"unknown option {name}",
+            why="other users of this machine could read a password on the command line",
+            do=f"set {PASSWORD_VARIABLE}, or pass --password-file FILE. "
+            "To be prompted for the password, pass --password-file -",
+        )
+    if "--target" not in own_options or name not in (
+        *_ADDRESS_OPTIONS,
+        *_URL_OPTIONS,
+        *_TLS_OPTIONS,
+    ):
+        return None
+    url, other_words = _equivalent_url(arguments)
+    # Other words may be secrets, or make the command change data, so they are not repeated.
+    is_whole = len(other_words) <= len(_command_names(ctx)) and not usage_of(ctx).changes_data
+    has_arguments = any(
+        isinstance(parameter, click.Argument) and parameter.required
+        for parameter in ctx.command.params
+    )
+    if is_whole and not has_arguments:
+        do = f"pass the address as a URL:\n  {' '.join((sturdis(), *other_words, url))}"
+    else:
+        do = f"replace the connection options with this URL:\n  {url}"
+    why = "Sturdis takes the server's address as a single URL argument"
+    return UsageError("usage", f"unknown option {name}", why=why, do=do)
+
+
+def _command_names(ctx: click.Context) -> list[str]:
+    return ctx.command_path.removeprefix(ctx.find_root().command_path).split()
+
+
+def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
+    """Return the URL that the connection options of other tools describe, and all other words."""
+    parts = {"host": "localhost", "port": "6379", "db": "", "user": ""}
+    scheme, other_words = "redis", []
+    words = iter(arguments)
+    for word in words:
+        name, equals, value = word.partition("=")
+        if name in _TLS_OPTIONS:
+            scheme = "rediss"
+        elif name in _URL_OPTIONS:
+            # The value is the URL already, but it may contain a password.
+            parts |= {"host": "HOST", "port": "PORT"}
+            value = value if equals else next(words, "")
+        elif name in _ADDRESS_OPTIONS or name == "-h":
+            part = _ADDRESS_OPTIONS.get(name, "host")
+            parts[part] = _checked(part, value if equals else next(words, ""))
+        else:
+            other_words.append(word)
+    user = f"{parts['user']}@" if parts["user"] else ""
+    db = f"/{parts['db']}" if parts["db"] else ""
+    url = f"{scheme}://{user}{parts['host']}:{parts['port']}{db}"
+    return f"'{url}'" if "[" in url else url, other_words
+
+
+def _checked(part: str, value: str) -> str:
+    """Return a part of an address as a URL has it, or a placeholder if it is not well-formed."""
+    if part == "host" and re.fullmatch(r"[0-9a-fA-F]*(?::[0-9a-fA-F]*){2,}", value):
+        return f"[{value}]"
+    pattern = r"[0-9]{1,5}" if part in {"port", "db"} else r"\w[\w.-]*"
+    return value if re.fullmatch(pattern, value, re.ASCII) else part.upper()
