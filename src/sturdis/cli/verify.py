@@ -36,18 +36,18 @@ if TYPE_CHECKING:
     "--metrics",
     "metrics_url",
     metavar="URL",
-    help="Metrics endpoint (default: that of the running `up`).",
+    help="Also check this metrics endpoint (default: the local server's endpoint).",
 )
-@click.option("--read-only", is_flag=True, help="Skip checks that write test keys.")
-@click.option("--write", is_flag=True, help="Also run checks that write test keys.")
+@click.option("--read-only", is_flag=True, help="Skip the checks that write temporary keys.")
+@click.option("--write", is_flag=True, help="Also run the checks that write temporary keys.")
 @click.option(
     "--restart",
     is_flag=True,
-    help="Restart the server, or delete the pod, and check that the data is still there.",
+    help="Restart the server, or delete its pod, and check that the data survives.",
 )
 @yes_option
 @dry_run_option
-@click.option("--junit", metavar="FILE", help="Write the report as JUnit XML as well.")
+@click.option("--junit", metavar="FILE", help="Also write the report to this file as JUnit XML.")
 @ignore_option
 @cluster_options
 @reach_options
@@ -69,12 +69,13 @@ def command(
     place: Place,
     ignore: tuple[str, ...] = (),
 ) -> int:
-    """Check the running server against what BullMQ needs.
+    """Check whether a Redis server can lose jobs.
 
-    Three checks write test keys below sturdis:verify and remove them: by default on a running `up`
-    and with --context, elsewhere only with --write.
+    Compares the running server with what BullMQ needs. Three checks write temporary keys
+    (sturdis:verify:*) and delete them again. They run by default on the local server and with
+    --context. On other servers, pass --write.
 
-    Exit status: 0 if no check fails, 1 if one does, 3 if one is unknown.
+    The exit code is 0 if no check fails, 1 if one fails, and 3 if a result is unknown.
     """
     from sturdis.health.verify import run
 
@@ -111,9 +112,9 @@ def _refuse_both(*, read_only: bool, write: bool) -> None:
     if read_only and write:
         raise UsageError(
             "usage",
-            "--read-only and --write exclude each other",
-            why="one forbids what the other asks for",
-            do="leave one of them out",
+            "--read-only cannot be combined with --write",
+            why="--read-only skips the checks that --write enables",
+            do="remove one of the two options",
         )
 
 
@@ -163,7 +164,8 @@ def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> Non
         raise _DryRunError
     output.text(str(plan), err=True)
     refused = "the server was not restarted"
-    cli_output.ask("Restart it?", yes=yes, refused=refused, do=plan.agreed)
+    do = f"to restart it without being asked, run:\n  {plan.agreed}"
+    cli_output.ask("Restart it?", yes=yes, refused=refused, do=do)
 
 
 def _values(report: "ServerReport") -> dict[str, object]:

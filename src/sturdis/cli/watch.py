@@ -46,9 +46,11 @@ LONGEST_SILENCE = 7 * 86_400
 
 def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | None) -> str | None:
     if url is not None and not re.fullmatch(r"https?://[^/?@]+([/?].*)?", url):
-        raise click.BadParameter("it must be http(s)://HOST[:PORT][/PATH], without a password.")
+        raise click.BadParameter(
+            "the URL must have the form http(s)://HOST[:PORT][/PATH], without a password."
+        )
     if url is not None and not re.fullmatch(r'[!"$-~]+', url):
-        raise click.BadParameter("it must be in ASCII, without spaces and without a #.")
+        raise click.BadParameter("the URL must be ASCII, and must not contain spaces or a #.")
     return url
 
 
@@ -57,39 +59,64 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
     "--notify",
     multiple=True,
     metavar="URL",
-    help=f"Slack or another URL; or @FILE (default: ${NOTIFY_VARIABLE}).",
+    help="Send alerts to this URL, such as a Slack webhook. Use @FILE to read URLs from a file "
+    f"(default: ${NOTIFY_VARIABLE}).",
 )
 @click.option(
     "--heartbeat",
     metavar="URL",
-    help=f"Call each round; or @FILE (default: ${HEARTBEAT_VARIABLE}).",
+    help="Ping this URL after each check, so that you notice if the watcher stops. Also accepts "
+    f"@FILE (default: ${HEARTBEAT_VARIABLE}).",
 )
-@click.option("--name", help="What messages call the deployment (default: its address).")
+@click.option("--name", help="Name of the deployment in alerts (default: its address).")
 @click.option(
-    "--link", callback=_web_address, metavar="URL", help="Link messages to the page here."
+    "--link",
+    callback=_web_address,
+    metavar="URL",
+    help="Public URL of the dashboard, which alerts link to.",
 )
-@click.option("--board", callback=_web_address, metavar="URL", help="Link the page to bull-board.")
-@click.option("--test", is_flag=True, help="Send one message and one heartbeat, and end.")
-@click.option("--once", is_flag=True, help="Run one round, and end; for cron.")
-@click.option("--silence", type=AGE, help="Silence the running watcher that long; 0s ends it.")
+@click.option(
+    "--board",
+    callback=_web_address,
+    metavar="URL",
+    help="URL of your bull-board, which the dashboard links to.",
+)
+@click.option(
+    "--test", is_flag=True, help="Send one test notification and one heartbeat, and exit."
+)
+@click.option("--once", is_flag=True, help="Run a single check and exit, for example from cron.")
+@click.option(
+    "--silence",
+    type=AGE,
+    help="Mute the running watcher's alerts for this long. Pass 0s to unmute.",
+)
 @click.option(
     "--listen",
     callback=listen_address,
     metavar="[HOST:]PORT",
-    help="Serve a page and /metrics there.",
+    help="Serve the dashboard and /metrics on this port.",
 )
-@click.option("--every", type=AGE, help="Time between rounds (default: 1m).")
-@click.option("--repeat", type=AGE, default="4h", help="Repeat critical findings (default: 4h).")
-@click.option("--archive", metavar="STORE", help="Also watch this backup, and name the undo.")
+@click.option("--every", type=AGE, help="Time between checks (default: 1m).")
+@click.option(
+    "--repeat",
+    type=AGE,
+    default="4h",
+    help="How often to repeat the alert for a critical problem (default: 4h).",
+)
+@click.option(
+    "--archive",
+    metavar="STORE",
+    help="Also monitor this backup, and include the restore command in alerts.",
+)
 @key_option
 @ignore_option
 @expect_option
-@click.option("--error-texts", is_flag=True, help="Quote the errors of jobs in messages.")
+@click.option("--error-texts", is_flag=True, help="Include the jobs' error messages in alerts.")
 @click.option(
     "--state",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Keep the state and the history here.",
+    help="Directory for the watcher's state and history.",
 )
 @spec_option("that of the running up")
 @cluster_options
@@ -119,10 +146,11 @@ def command(
     target: str | None,
     place: Place,
 ) -> int:
-    """Run doctor in a loop, and send a message when something breaks.
+    """Send an alert when something breaks.
 
-    Harm to jobs is told when it begins, and again when it is over. What is merely unusual goes
-    into a daily digest, which --ignore watch.digest switches off. It only reads.
+    Checks the server at regular intervals, and never changes it. Sends an alert when an incident
+    starts, and again when it is resolved. Activity that is only unusual goes into a daily digest,
+    which you can turn off with --ignore watch.digest.
     """
     from sturdis.health.watch.run import Settings, Watcher
 
@@ -145,10 +173,11 @@ def command(
 
 def _check_options(every: float | None, modes: Sequence[bool], *, listens_once: bool) -> None:
     if every is not None and not SHORTEST_SECONDS <= every <= LONGEST_SECONDS:
-        raise click.BadParameter("it must be between 1s and 1d.", param_hint="'--every'")
+        raise click.BadParameter("the interval must be between 1s and 1d.", param_hint="'--every'")
     if sum(modes) > 1 or listens_once:
         raise click.UsageError(
-            "give only one of --test, --once and --silence, and no --listen with --once."
+            "--test, --once and --silence cannot be combined, and --once cannot be used with "
+            "--listen."
         )
 
 
@@ -176,7 +205,7 @@ def _run_once(output: Output, watcher: "Watcher") -> int:
 
 def _run(output: Output, watcher: "Watcher", settings: "Settings") -> int:
     if not settings.notify:
-        output.warning("messages are only printed here; --notify URL sends them")
+        output.warning("alerts are only printed here. To send them, pass --notify URL.")
     watcher.run(threading.Event(), _Printer(output, watcher, settings.ignore).show)
     return OK
 
@@ -212,16 +241,16 @@ def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
     from sturdis.health.watch.notify import silence
 
     if seconds > LONGEST_SILENCE:
-        why = "it must be at most 7d; --ignore accepts a finding for good."
+        why = "the maximum is 7d. To ignore a finding permanently, use --ignore."
         raise click.BadParameter(why, param_hint="'--silence'")
     folders = [folder for folder in candidates if state.is_used(folder)]
     if not folders:
         raise UsageError(
             "usage",
             "there is no watcher to silence",
-            why=f"none keeps its state in {candidates[0]}",
-            do="run this on the watcher's machine or in its container, with its target or its "
-            "--state DIR",
+            why=f"no watcher's state was found in {candidates[0]}",
+            do="run this command on the watcher's machine or in its container, with the same "
+            "address or --state DIR",
         )
     until = time.time() + seconds
     for folder in folders:
@@ -258,9 +287,9 @@ def _test(output: Output, settings: "Settings") -> int:
     if not (settings.notify or settings.heartbeat):
         raise UsageError(
             "usage",
-            "--test has nowhere to send its message",
+            "--test needs a URL to send the notification to",
             why=f"neither --notify nor {NOTIFY_VARIABLE} is set",
-            do=f"{sturdis()} watch --test --notify URL",
+            do=f"pass your webhook's URL:\n  {sturdis()} watch --test --notify URL",
         )
     failures = send_test(settings, "sturdis watch")
     if output.json:

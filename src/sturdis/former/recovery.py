@@ -178,8 +178,9 @@ def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None
         raise ArchiveError(
             "archive.moment",
             f"the export of {shown_time(record.time_ms)} has no queue {name}",
-            why=f"it has {units.listed(exported, 8) or 'none'}",
-            do=f"name a time with --to; `{sturdis()} archive list {store}` shows the exports",
+            why=f"it contains {units.listed(exported, 8) or 'no queues'}",
+            do=f"pass a time with --to. To list the exports, run `{sturdis()} archive list "
+            f"{store}`",
         )
 
 

@@ -78,7 +78,7 @@ def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
     if failures:
         raise failures[0]
     if not stop.is_set():  # the thread has printed its traceback
-        raise RuntimeError("the exporter has crashed")
+        raise RuntimeError("the backup process crashed")
 
 
 @contextmanager

@@ -18,11 +18,17 @@ if TYPE_CHECKING:
 
 
 @click.command("log", cls=FoldingCommand)
-@click.option("--accidents", is_flag=True, help="Show only accidents, such as an obliterate.")
+@click.option(
+    "--accidents", is_flag=True, help="Show only bulk deletions, such as an obliterate or a flush."
+)
 @click.option("--queue", metavar="QUEUE", help="Show only this queue.")
-@click.option("--job", metavar="ID", help="Show only the commands that name this job.")
+@click.option("--job", metavar="ID", help="Show only the commands that refer to this job.")
 @click.option("--command", "name", metavar="NAME", help="Show only this command, such as DEL.")
-@click.option("--raw", is_flag=True, help="Show the commands of accidents too, as --json does.")
+@click.option(
+    "--raw",
+    is_flag=True,
+    help="Also show the individual commands of each bulk deletion, as --json does.",
+)
 @json_option
 @store_options
 @click.pass_obj
@@ -36,10 +42,11 @@ def log_command(
     accidents: bool,
     raw: bool,
 ) -> None:
-    """Show the archived commands and accidents.
+    """Show the Redis commands recorded in the backup.
 
-    An obliterate, drain, clean, flush or deletion of a queue's keys takes one line. Each line
-    begins with the time and the position just before it, which `restore --to` takes.
+    A bulk deletion (obliterate, drain, clean, flush or deleting a queue's keys) is shown as a
+    single line. Each line starts with the time and the position just before the command, which
+    you can pass to `restore --to`.
     """
     from sturdis.data.archive import log
     from sturdis.data.archive.layout import shown_time
@@ -51,8 +58,9 @@ def log_command(
         raise UsageError(
             "usage",
             "--accidents cannot be combined with --job, --command or --raw",
-            why="those select single commands",
-            do="leave one of them out",
+            why="those options select individual commands, but --accidents lists only bulk "
+            "deletions",
+            do="remove either --accidents or the other options",
         )
     queue_name = os.fsencode(queue or "")
 

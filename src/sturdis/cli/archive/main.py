@@ -25,11 +25,13 @@ if TYPE_CHECKING:
 
 @click.group(cls=FoldingGroup)
 def command() -> None:
-    """Continuous backup to a folder or a bucket.
+    """Back up continuously to a directory or a bucket.
 
-    STORE is a folder, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or gs://BUCKET/PREFIX (default:
-    the store of the running `up`). A bucket takes its provider's variables: AWS_…,
-    AZURE_STORAGE_… or GOOGLE_…. AWS_ENDPOINT_URL names another provider of S3.
+    STORE is the backup location: a directory, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or
+    gs://BUCKET/PREFIX. It defaults to the local server's backup.
+
+    Credentials come from the provider's usual environment variables: AWS_*, AZURE_STORAGE_* or
+    GOOGLE_*. For other S3-compatible providers, set AWS_ENDPOINT_URL.
     """
 
 
@@ -41,16 +43,21 @@ command.add_command(run_command)
 @json_option
 @click.pass_obj
 def status_command(output: Output, source: Source) -> int:
-    """Check that the archive is restorable and current.
+    """Check that the backup is current and can be restored.
 
-    Exit status 1: objects are missing or were found damaged, the store lacks writes of TARGET,
-    TARGET is a replica without its master, unfinished jobs that the server has lost are not back,
-    it came back with far fewer keys, the last proof failed, or a scheduled proof is overdue or
-    cannot run. It waits as long as the archiver's --every may hold a write. Without TARGET only the
-    store is checked.
+    With TARGET, the backup is compared with that server. The command waits for recent writes for
+    up to the --every interval of the backup process. Without TARGET, only the backup is checked.
 
-    With exports: the last one is missing, the next is overdue, or lost jobs are not back.
-    """
+    \b
+    The exit code is 1 if any of these is true:
+    - Files are missing from the backup, or were found damaged.
+    - The backup is missing writes that TARGET has.
+    - TARGET is a replica that has lost its master.
+    - The server lost unfinished jobs, and they have not been restored.
+    - The server restarted with far fewer keys.
+    - The last restore test failed, or the next one is overdue or cannot run.
+    - In export mode, the last export is missing or the next one is overdue.
+    """  # noqa: D301  click needs the real backspace character
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
 
@@ -60,20 +67,26 @@ def status_command(output: Output, source: Source) -> int:
 
 @command.command("accept")
 @click.option(
-    "--queue", multiple=True, metavar="QUEUE", help="Only the lost jobs of this queue; repeatable."
+    "--queue",
+    multiple=True,
+    metavar="QUEUE",
+    help="Acknowledge only the lost jobs of this queue. Can be repeated.",
 )
 @click.option(
-    "--to", "point", metavar="TIME", help="Only the loss that `status` shows with this --to."
+    "--to",
+    "point",
+    metavar="TIME",
+    help="Acknowledge only the loss that `status` lists with this --to value.",
 )
 @json_option
 @store_options
 @click.pass_obj
 def accept_command(output: Output, store: str, queue: tuple[str, ...], point: str | None) -> None:
-    """Give up the lost jobs that `status` reports.
+    """Acknowledge lost jobs without restoring them.
 
-    Without an option it accepts every loss.
-    `status` and `prove` pass again. Nothing is removed now, but the restore points that have the
-    jobs are pruned once they leave the retention.
+    This clears the alert, so `status` and `prove` pass again. Without options, it acknowledges
+    every loss. Nothing is deleted now, but the restore points that contain the jobs are pruned
+    when their retention period ends.
     """
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
@@ -98,11 +111,12 @@ def list_command(output: Output, store: str) -> None:
 @store_options
 @click.pass_obj
 def verify_command(output: Output, store: str) -> int:
-    """Read every object, and fail on damage or gaps.
+    """Read the whole backup, and check it for damage and gaps.
 
-    Damage that affects the latest point is recorded in the store: `status` fails until the
-    archiver has taken a new snapshot, which it does by itself. Exit status 3: no damage was found,
-    but some objects need a key that was not given.
+    If damage affects the latest restore point, `status` fails until the backup process has taken
+    a new snapshot, which it does automatically.
+
+    The exit code is 3 if no damage was found, but some files need a key that was not given.
     """
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
@@ -114,17 +128,20 @@ def verify_command(output: Output, store: str) -> int:
 @click.option(
     "--server",
     metavar="PATH",
-    help="Scratch server program (default: an installed one that reads the snapshot).",
+    help="Binary for the temporary Redis server (default: an installed one that can read the "
+    "snapshot).",
 )
 @source_options(needs_store=True)
 @json_option
 @click.pass_obj
 def prove_command(output: Output, source: Source, server: str | None) -> int:
-    """Test-restore the archive and compare it with the server.
+    """Test a restore, and compare the result with the server.
 
-    Both are counted at the same replication offset: keys without an expiry, and jobs by queue and
-    state. Exit status 1: they differ. The result is stored for `archive status`. Of exports, the
-    last is restored and compared with its own counts.
+    Restores the backup into a temporary Redis server. Then it compares the number of keys without
+    an expiry, and of jobs in each queue and state, at the same replication offset. In export mode,
+    the last export is restored and compared with the counts recorded in it.
+
+    The result is saved for `archive status`. The exit code is 1 if the counts differ.
     """
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
@@ -137,15 +154,16 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
 @click.option(
     "--server",
     metavar="PATH",
-    help="Scratch server program (default: an installed one of the archived release).",
+    help="Binary for the temporary Redis server (default: an installed one of the version that "
+    "was backed up).",
 )
 @json_option
 @store_options
 @click.pass_obj
 def snapshot_command(output: Output, store: str, server: str | None) -> None:
-    """Add a snapshot, so that restores are faster.
+    """Add a snapshot to the backup, to make restores faster.
 
-    It is made on this machine from the archive; the live server is not involved.
+    The snapshot is built on this machine from the backup, without using the live server.
     """
     from sturdis.data.archive.layout import shown_time
     from sturdis.data.restore import snapshot
@@ -162,10 +180,13 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 
 @command.command("prune")
 @click.option(
-    "--keep", type=AGE, metavar="AGE", help="Keep every restore point of the last AGE, such as 30d."
+    "--keep", type=AGE, metavar="AGE", help="Keep all restore points from this period, such as 30d."
 )
 @click.option(
-    "--days", type=Days(min=0, min_open=True), metavar="N", help="The same, as a number of days."
+    "--days",
+    type=Days(min=0, min_open=True),
+    metavar="N",
+    help="Keep all restore points from this many days.",
 )
 @dry_run_option
 @yes_option
@@ -175,9 +196,9 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
 def prune_command(
     output: Output, store: str, *, keep: float | None, days: float | None, dry_run: bool, yes: bool
 ) -> None:
-    """Remove restore points that are older than the retention.
+    """Delete restore points older than the retention period.
 
-    The snapshot that the oldest kept point starts from stays, with everything after it.
+    Keeps the snapshot that the oldest remaining restore point needs, and everything after it.
     """
     import msgspec
 
@@ -187,9 +208,10 @@ def prune_command(
     from sturdis.data.archive.prune import DAY_MS
 
     if (keep is None) == (days is None) or keep == 0:
-        why = "exactly one of --keep and --days is needed, with a time above zero"
-        do = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
-        raise UsageError("usage", "the retention is not clear", why=why, do=do)
+        why = "exactly one of --keep and --days is required, with a value greater than zero"
+        preview = PLAIN.sturdis("archive", "prune", "--keep", "30d", "--dry-run", store)
+        do = f"pass how long to keep restore points, for example:\n  {preview}"
+        raise UsageError("usage", "the retention period is missing or invalid", why=why, do=do)
     retention_option = (
         ("--days", f"{days:g}")
         if keep is None
@@ -202,7 +224,8 @@ def prune_command(
 
     def agree(expired: "Expired") -> None:
         output.aside(plan(expired))
-        do = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
+        again = PLAIN.sturdis("archive", "prune", *retention_option, "--yes", store)
+        do = f"to remove them without being asked, run:\n  {again}"
         cli_output.ask("Remove them?", yes=yes, refused="nothing was removed", do=do)
 
     days = days or (keep or 0) * 1000 / DAY_MS

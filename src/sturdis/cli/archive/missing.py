@@ -52,24 +52,28 @@ RAN = {
     type=AGE,
     default="7d",
     metavar="AGE",
-    help="How far back to list the stream's lost jobs by id (default: 7d).",
+    help="List the IDs of jobs lost within this period, in replication mode only (default: 7d).",
 )
 @click.option(
     "--export",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help=f"Save the jobs for `{sturdis()} queues restore FILE`.",
+    help=f"Save the lost jobs to this file, for `{sturdis()} queues restore`.",
 )
-@click.option("--include-removed", is_flag=True, help="Also save jobs that may have run in a gap.")
+@click.option(
+    "--include-removed",
+    is_flag=True,
+    help="Also save jobs that may have run while the backup process was not running.",
+)
 @click.option(
     "--new-ids",
     is_flag=True,
-    help="Also save jobs whose custom or deduplication id was used again.",
+    help="Also save jobs whose custom ID or deduplication ID has been reused.",
 )
 @click.option(
     "--rerun-active",
     is_flag=True,
-    help="Save jobs that were running to run again (default: as failed).",
+    help="Save jobs that were active so that they run again (default: save them as failed).",
 )
 @loading_server_option
 @in_cluster.cluster_options
@@ -90,11 +94,12 @@ def command(
     reach: ReachOptions,
     **flags: Any,
 ) -> int:
-    """Show the jobs that a server has lost.
+    """List the jobs that are in the backup but missing from Redis.
 
-    Lists the jobs that a restart took, and those of every other loss that `status` reports, such as
-    a flush. Those that are back on TARGET are left out. Exits with 1 if jobs or schedulers are
-    missing, or `status` reports a loss.
+    Covers jobs lost in a restart, and in any other loss that `status` reports, such as FLUSHALL.
+    Jobs that are already back on TARGET are not listed.
+
+    The exit code is 1 if jobs or schedulers are missing, or if `status` reports a loss.
     """
     from sturdis.access.bullmq.rules import Policy
     from sturdis.access.local import signals

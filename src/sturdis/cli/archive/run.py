@@ -40,96 +40,112 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
 @click.option(
     "--exports",
     is_flag=True,
-    help="Store exports of the queues and a journal of their events instead. A new store gets "
-    "these automatically if the server refuses replication, or has no memory for it.",
+    help="Use export mode, which saves the queues periodically and logs their changes. This mode "
+    "is chosen automatically for a new backup if the server does not allow replication or "
+    "has too little memory for it.",
 )
 @click.option(
     "--every",
     type=Seconds(min=0.05, max=86_400),
     default=1.0,
     metavar="SECONDS",
-    help="Longest time that a write waits to be stored (default: 1, at most 60); with --exports, "
-    "the time between two exports (default: 600, or 3600 with --thrifty).",
+    help="Maximum seconds before a write is backed up (default: 1, at most 60). In export mode, "
+    "the seconds between exports (default: 600, or 3600 with --thrifty).",
 )
 @click.option(
     "--full-every",
     type=AGE,
     metavar="AGE",
-    help="With --exports: time between two exports that read every job; the others read only "
-    "changed jobs (default: 1h, or 6h with --thrifty).",
+    help="In export mode, the time between full exports. The exports in between read only the "
+    "jobs that changed (default: 1h, or 6h with --thrifty).",
 )
 @click.option(
     "--thrifty/--no-thrifty",
     default=None,
-    help="Store every 15s, which costs far less and can lose that much "
-    "(default: only exports of a provider that bills commands).",
+    help="Save changes every 15s. This costs far less, but can lose up to 15s of changes "
+    "(default: only in export mode, on providers that bill per command).",
 )
 @click.option(
     "--heartbeat",
     metavar="URL",
-    help=f"Call it while the backup is current; or @FILE (default: ${HEARTBEAT_VARIABLE}).",
+    help="Ping this URL regularly while the backup is current. Also accepts @FILE (default: "
+    f"${HEARTBEAT_VARIABLE}).",
 )
 @expect_option
 @click.option(
     "--metrics",
     callback=listen_address,
     metavar="[HOST:]PORT",
-    help="With --exports: serve the archive's metrics there (default HOST: 127.0.0.1).",
+    help="In export mode, serve the backup's metrics on this port (default host: 127.0.0.1).",
 )
 @click.option(
     "--keep",
     type=AGE,
     metavar="AGE",
-    help="After each proof, prune restore points older than AGE (default: keep everything).",
+    help="After each restore test, delete restore points older than this (default: keep "
+    "everything).",
 )
 @click.option(
     "--snapshot-every",
     type=AGE,
     metavar="AGE",
-    help="Time between two proofs and snapshots (default: 1d, or --keep if that is shorter).",
+    help="How often to run a restore test and take a snapshot (default: 1d, or --keep if that is "
+    "shorter).",
 )
-@click.option("--no-snapshots", is_flag=True, help="Never prove, snapshot or prune.")
+@click.option("--no-snapshots", is_flag=True, help="Turn off restore tests, snapshots and pruning.")
 @click.option(
-    "--server", metavar="PATH", help="Scratch server program (default: an installed one)."
+    "--server",
+    metavar="PATH",
+    help="Binary for the temporary Redis server of restore tests (default: an installed one).",
 )
 @click.option(
     "--max-loss",
     type=Seconds(min=5, max=999),
     metavar="SECONDS",
-    help="Make the server refuse writes before the archive lags more; it needs "
-    "min-replicas-to-write and min-replicas-max-lag (default: unbounded).",
+    help="Make the server refuse writes before the backup falls this far behind. Requires "
+    "min-replicas-to-write and min-replicas-max-lag (default: no limit).",
 )
-@click.option("--adopt", is_flag=True, help="TARGET has replaced the server archived in STORE.")
+@click.option(
+    "--adopt",
+    is_flag=True,
+    help="Continue an existing backup after TARGET has replaced the original server.",
+)
 @click.option(
     "--serve",
     type=click.IntRange(0, 65535),
     metavar="PORT",
-    help="In a pod: serve the archive to a server that lost its volume, and to the nightly proof.",
+    help="In Kubernetes, serve the backup on this port for the nightly restore test, and for a "
+    "server that lost its volume.",
 )
 @click.option(
     "--cluster-ca",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     metavar="FILE",
-    help="With --serve: identifies this Kubernetes cluster; archives of others are refused.",
+    help="CA certificate that identifies this Kubernetes cluster, so that backups of other "
+    "clusters are refused. Requires --serve.",
 )
 @click.option(
     "--sentinel",
     metavar="ADDRESS",
-    help="With --serve: follow a replica of the master that these sentinels name.",
+    help="Back up a replica of the master that this Sentinel monitors. Requires --serve.",
 )
 @source_options(needs_store=True, in_cluster=False)
 @json_option
 @click.pass_obj
 def run_command(output: Output, /, source: Source, *, exports: bool, **options: Any) -> None:
-    """Back up a server continuously, until Ctrl-C.
+    """Back up a server continuously until you press Ctrl-C.
 
-    It follows the server as a replica, and resumes where it stopped if the backlog allows. The user
-    needs +psync +replconf +ping +info, and for proofs +@read +@transaction +select +time ~*.
-    Daily, and after many writes, it test-restores the archive into a scratch server on this machine
-    and adds a snapshot. If another archiver runs for STORE, this one waits 3 minutes for its end.
+    By default, Sturdis connects as a replica and saves every write. After an interruption, it
+    resumes where it stopped if the server's replication backlog allows. It runs a restore test on
+    this machine and adds a snapshot once a day, and after many writes.
 
-    With --exports it only reads, and covers the queues alone, on all masters. It follows their
-    events, and stores each new job within a second. Only queues can be restored from such a store.
+    The Redis user needs the permissions +psync +replconf +ping +info. Restore tests also need
+    +@read +@transaction +select +time ~*. If another backup process is using STORE, this one waits
+    up to 3 minutes for it to exit.
+
+    In export mode (--exports), Sturdis only reads, and backs up the queues on all masters. It
+    follows their events, and saves each new job within a second. Such a backup can restore
+    queues, but not other data.
     """
     from sturdis.data.archive.stream.writer.maintenance import Policy
 
@@ -187,7 +203,9 @@ def _follow_if_possible(
         if is_new and error.code == "archive.no_room":
             output.aside(f"archive: for replication mode, {error.do}, and use a new location")
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
-            output.warning("--every is not used; with --exports, it sets the time between exports")
+            output.warning(
+                "--every is ignored. Pass it with --exports to set the time between exports."
+            )
         return False
     return True
 
@@ -212,8 +230,10 @@ def _follow(
     from sturdis.data.archive import run
 
     if every > LONGEST_WAIT_SECONDS:
-        why = f"writes are held in memory for at most {LONGEST_WAIT_SECONDS:.0f}s"
-        raise UsageError("usage", "--every is too long", why=why, do="lower it, or add --exports")
+        why = f"writes are buffered in memory for at most {LONGEST_WAIT_SECONDS:.0f}s"
+        raise UsageError(
+            "usage", "--every is too long", why=why, do="use a shorter interval, or add --exports"
+        )
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
     notify = _printing(output, every)
@@ -269,20 +289,23 @@ def _refuse_ineffective(values: Mapping[str, object]) -> None:
         raise UsageError(
             "usage",
             "--max-loss cannot be combined with --exports",
-            why="only a replica can make the server refuse writes; exports bound no loss",
-            do="leave --max-loss out, and set the time between two exports with --every",
+            why="only a replica can make the server refuse writes, so export mode cannot limit "
+            "the loss",
+            do="remove --max-loss, and use --every to set the time between exports",
         )
     reasons = {
-        option: f"it needs {_flag(required)}"
+        option: f"it requires {_flag(required)}"
         for option, required in NEEDS.items()
         if required not in given
     }
     for name in given & EXCLUDES.keys():
-        reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} is given too")
-    reasons |= {name: "it is zero" for name in ("keep", "snapshot_every") if values[name] == 0}
+        reasons |= dict.fromkeys(EXCLUDES[name], f"{_flag(name)} was also given")
+    reasons |= {
+        name: "its value is zero" for name in ("keep", "snapshot_every") if values[name] == 0
+    }
     if ineffective := sorted(given & reasons.keys()):
         flag, why = _flag(ineffective[0]), reasons[ineffective[0]]
-        raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"leave {flag} out")
+        raise UsageError("usage", f"{flag} would have no effect", why=why, do=f"remove {flag}")
 
 
 def _flag(name: str) -> str:

@@ -57,8 +57,9 @@ def compare(
         removed = []
     if removed:
         again = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
-        question = "Remove the copies that hold nothing more?"
-        cli_output.ask(question, yes=yes, refused="nothing was removed", do=again)
+        question = "Delete the copies whose data is all on the master?"
+        do = f"to delete them without being asked, run:\n  {again}"
+        cli_output.ask(question, yes=yes, refused="nothing was removed", do=do)
     for path in removed:
         copies.remove(path)
     if output.json:

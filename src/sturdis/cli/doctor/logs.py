@@ -67,8 +67,8 @@ def refuse_file_as_target(target: str | None) -> None:
         raise UsageError(
             "usage",
             f"{printable(target)} is a file, not a server",
-            why="each log needs its own --logs",
-            do=f"{sturdis()} doctor --logs FILE --logs FILE",
+            why="each log file needs its own --logs option",
+            do=f"repeat the option:\n  {sturdis()} doctor --logs FILE --logs FILE",
         )
 
 
@@ -89,8 +89,8 @@ def _opened(path: str, label: str) -> BufferedReader:
         # The path is not printed: it may be a pasted log line with a password.
         raise UsageError(
             "usage",
-            f"{label} after --logs cannot be read",
-            why=error.strerror or "it cannot be opened",
+            f"cannot read {label} passed to --logs",
+            why=error.strerror or "the file cannot be opened",
             do=f"name a file, or pipe the log in: docker compose logs | {sturdis()} doctor --logs "
             "-",
         ) from error

@@ -43,33 +43,60 @@ if TYPE_CHECKING:
 @click.command(cls=TargetCommand)
 @spec_option("that of the running up")
 @click.option(
-    "--logs", metavar="FILE", multiple=True, help="Explain a log's errors; repeatable; - is stdin."
+    "--logs",
+    metavar="FILE",
+    multiple=True,
+    help="Also explain the errors in this log file, or - for stdin. Can be repeated.",
 )
 @click.option(
     "--data",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Check only the files in this data folder.",
+    help="Check the files in this data directory instead of a running server.",
 )
-@click.option("--archive", metavar="STORE", help="Also check that this backup is current.")
+@click.option(
+    "--archive",
+    metavar="STORE",
+    help="Also check that this backup is current, and look for lost jobs.",
+)
 @key_option
 @ignore_option
 @expect_option
-@click.option("--now", is_flag=True, help="Let only present trouble set the exit status.")
-@click.option("--html", metavar="FILE", help="Also write the result as a page, for a ticket.")
-@click.option("--append-only", is_flag=True, help="Turn the append-only file on.")
-@click.option("--heal", is_flag=True, help="End MISCONF after a failed fsync.")
-@click.option("--free-memory", is_flag=True, help="Delete completed jobs and old events if full.")
+@click.option(
+    "--now", is_flag=True, help="Base the exit code only on problems that are happening now."
+)
+@click.option(
+    "--html",
+    metavar="FILE",
+    help="Also save the result as an HTML page, for example to attach to a ticket.",
+)
+@click.option(
+    "--append-only", is_flag=True, help="Enable the append-only file on the running server."
+)
+@click.option(
+    "--heal",
+    is_flag=True,
+    help="Clear the MISCONF error after a failed fsync, so that writes work again.",
+)
+@click.option(
+    "--free-memory", is_flag=True, help="If memory is full, delete completed jobs and old events."
+)
 @click.option(
     "--copies",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     metavar="DIR",
-    help="Remove kept copies that the master covers.",
+    help="Delete data saved during a failover, if the master has all of it.",
 )
 @cluster_options
-@click.option("--node-is-off", metavar="NODE", help="Move the pod off a node that is switched off.")
-@click.option("--node-returned", metavar="NODE", help="Let a node that is back take pods again.")
-@click.option("--promote", metavar="POD", help="Choose the master if Sentinel has none.")
+@click.option(
+    "--node-is-off", metavar="NODE", help="Move the Redis pod off a node that is powered off."
+)
+@click.option(
+    "--node-returned", metavar="NODE", help="Allow pods on a node again after it is back online."
+)
+@click.option(
+    "--promote", metavar="POD", help="Make this pod the master when Sentinel cannot elect one."
+)
 @yes_option
 @dry_run_option
 @reach_options
@@ -102,11 +129,12 @@ def command(
     expect: tuple[str, ...] = (),
     now: bool = False,
 ) -> int:
-    """Explain why jobs are stuck, and what to type next.
+    """Find out why jobs are stuck, failing or missing.
 
-    It says whether jobs run, and explains each trouble. It only reads, unless an option says so.
+    Reports whether jobs are being processed, and explains each problem with its fix. It only
+    reads, unless you pass one of the options that change data.
 
-    Exit status: 0 without problems, 1 with, 3 when that could not be determined.
+    The exit code is 0 if there are no problems, 1 if there are, and 3 if that is unknown.
     """
     nodes = (node_is_off, node_returned)
     options = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
@@ -221,9 +249,9 @@ class DoctorOptions:
         if len(named) > 1:
             raise UsageError(
                 "usage",
-                f"{named[0]} and {named[1]} exclude each other",
-                why="each is a task of its own",
-                do="leave one of them out",
+                f"{named[0]} cannot be combined with {named[1]}",
+                why="each of these options runs a different task",
+                do="run the command once for each option",
             )
 
     def folder(self, target: str | None, where: ClusterOptions) -> Path | None:
@@ -238,16 +266,16 @@ class DoctorOptions:
         if target is not None or where.context is not None:
             raise UsageError(
                 "usage",
-                "two targets are named",
-                why="one is a data folder, the other a server",
-                do="leave one of them out",
+                "both a data directory and a server were given",
+                why="--data checks files instead of a running server",
+                do="remove either --data or the server",
             )
         if not self.data.is_dir():
             raise UsageError(
                 "usage",
-                f"there is no folder {self.data}",
-                why="--data names a data folder, which holds appendonlydir/",
-                do=f"{sturdis()} doctor --data DIR",
+                f"the directory {self.data} does not exist",
+                why="--data expects a Redis data directory, which contains appendonlydir/",
+                do=f"pass the path of the data directory:\n  {sturdis()} doctor --data DIR",
             )
         return self.data
 
@@ -271,9 +299,9 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
         return request
     raise UsageError(
         "usage",
-        "no cluster is named",
-        why="nodes and pods are parts of a cluster",
-        do="add --context CONTEXT; kubectl config get-contexts    lists them",
+        "this option requires --context",
+        why="nodes and pods belong to a Kubernetes cluster, and no cluster was selected",
+        do="add --context CONTEXT. To list your contexts, run:\n  kubectl config get-contexts",
     )
 
 
@@ -334,10 +362,10 @@ def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
         output.warning(warning)
     output.text(str(plan), err=True)
     cli_output.ask(
-        f"Have you checked that {plan.node} is switched off?",
+        f"Have you checked that {plan.node} is powered off?",
         yes=yes,
-        refused=f"node {plan.node} was not declared off",
-        do=f"{plan.again} --yes    once you have checked that it is switched off",
+        refused=f"node {plan.node} was not marked as powered off",
+        do=f"check that the node is powered off, and then run:\n  {plan.again} --yes",
     )
 
 

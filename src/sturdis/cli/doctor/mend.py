@@ -79,7 +79,8 @@ class Change(ExitStack):
         done = "deleted" if self._task == "clean" else "changed"
         refused = f"nothing was {done}" + (f" on {plan.target}" if self._is_announced else "")
         self._is_announced = True
-        cli_output.ask("Continue?", yes=self._yes, refused=refused, do=plan.agreed)
+        do = f"to continue without being asked, run:\n  {plan.agreed}"
+        cli_output.ask("Continue?", yes=self._yes, refused=refused, do=do)
         self._steps = []
         self._details = {"command": f"doctor {self._option}", "origin": self.origin}
         if self._task == "clean":  # `cleanup.free_memory` writes the log itself

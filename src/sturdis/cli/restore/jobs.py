@@ -84,7 +84,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     """
     saved = origin.saved or read(path)
     options = Options(origin.again, choices.release, choices.new_ids, choices.source_db)
-    refusal = f"{server.name} refuses to show its queues"
+    refusal = f"{server.name} does not allow reading its queues"
     with (
         server.link() as link,
         scripts.allowed(link, refusal),
@@ -105,7 +105,7 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
         summary = lines
     else:
         output.text("\n".join(lines), err=True)
-        do = "add --yes to the same command"
+        do = "run the same command again with --yes"
         cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=do)
         mapping = _write_mapping(output, server, plan.renamed)
         with server.link() as link, scripts.allowed(link, refusal):
@@ -154,7 +154,9 @@ def _write_mapping(
         return restore.write_new_ids(server.name, renamed, file)
     except OSError as error:
         why = error.strerror or str(error)
-        output.warning(f"the new ids cannot be saved: {why}; each is ID-TIMESTAMP")
+        output.warning(
+            f"cannot save the list of new job IDs: {why}. Each new ID has the form ID-TIMESTAMP."
+        )
         return None
 
 

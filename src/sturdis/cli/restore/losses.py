@@ -113,7 +113,8 @@ class Listing:
                 "usage.not_agreed",
                 "nothing was restored",
                 why="no loss was chosen",
-                do="run it again; the backup keeps the jobs until they are restored or accepted",
+                do="run the command again. The backup keeps the jobs until you restore them or "
+                "acknowledge the loss",
             )
         return [offer.losses[number - 1] for number in numbers]
 
@@ -144,5 +145,5 @@ def parse_choice(answer: str, count: int) -> list[int]:
     if words in (["none"], ["no"], ["n"], ["q"]):
         return []
     if not words or not set(words) <= {str(number) for number in numbers}:
-        raise click.BadParameter(f"type numbers from 1 to {count}, all, or none")
+        raise click.BadParameter(f'enter numbers from 1 to {count}, "all" or "none"')
     return sorted({int(word) for word in words})

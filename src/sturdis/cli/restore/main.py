@@ -84,58 +84,66 @@ class _Typed:
     "moment",
     default="latest",
     metavar="TIME",
-    help="14:02, '2026-12-17 14:02 UTC', '10m ago', epoch ms, a position from `archive log`, or"
-    " before:obliterate, :drain, :clean, :del, :flushdb, :flushall (default: latest).",
+    help="Point in time to restore: 14:02, '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
+    "a position from `archive log`, or before:obliterate (also :drain, :clean, :del, "
+    ":flushdb and :flushall) (default: latest).",
 )
 @click.option(
     "--into",
     "place",
     metavar="DIR|ADDRESS",
-    help="A new or empty folder, or a server. Only an empty server gets all data.",
+    help="Where to restore: a server, or a new or empty directory. A full restore needs an empty "
+    "server.",
 )
 @click.option(
     "--queue",
     "queue",
     multiple=True,
     metavar="QUEUE",
-    help="Only put back what was deleted from this queue after TIME; repeatable.",
+    help="Restore only the jobs deleted from this queue after TIME. Can be repeated.",
 )
 @click.option(
     "--all-queues",
     is_flag=True,
-    help="As --queue for every queue; by default it undoes the last flush or empty restart.",
+    help="Like --queue, but for every queue. Without --to, restores what the last flush or "
+    "restart deleted.",
 )
-@click.option("--only", is_flag=True, help="With --queue: undo only the first accident after TIME.")
+@click.option(
+    "--only",
+    is_flag=True,
+    help="Restore only the first bulk deletion after TIME. Requires --queue.",
+)
 @click.option(
     "--include-removed",
     is_flag=True,
-    help="With --queue: also jobs that were removed one by one, or left in a gap of the backup.",
+    help="Also restore jobs that were deleted with job.remove(), or that disappeared while the "
+    "backup was not running. Requires --queue.",
 )
 @click.option(
     "--new-ids",
     is_flag=True,
-    help="With --queue: also jobs whose custom or deduplication id was used again.",
+    help="Also restore jobs whose custom ID or deduplication ID has been reused. Requires --queue.",
 )
 @click.option(
     "--rerun-active",
     is_flag=True,
-    help="With --queue: run jobs again that were running (default: they return as failed).",
+    help="Run jobs again that were active, instead of restoring them as failed. Requires --queue.",
 )
 @click.option(
     "--again",
     is_flag=True,
-    help="From exports: also jobs that were restored before, and may have run.",
+    help="In export mode, also restore jobs that were restored before and may have run since.",
 )
 @click.option(
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
-    help="With --queue: the major release of BullMQ, if it cannot be detected.",
+    help="Major version of BullMQ, if it cannot be detected. Requires --queue.",
 )
 @click.option(
     "--pause/--no-pause",
     default=None,
-    help="Pause the restored queues (default: only if some job may already have run).",
+    help="Pause the restored queues (default: only if a job may have run already).",
 )
 @loading_server_option
 @restore_replace.option
@@ -148,16 +156,16 @@ class _Typed:
 @store_argument
 @click.pass_obj
 def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> int:
-    """Bring back lost jobs, or restore a server to a point in time.
+    """Restore lost jobs or a whole server from a backup.
 
-    With only STORE and --into a server in use, it lists the losses and asks which to undo. Without
-    a terminal, or with --yes, it prints a command for each and changes nothing.
+    If --into is a live server and no queue is given, you choose interactively what to restore. In
+    scripts, or with --yes, nothing is restored: Sturdis prints one restore command for each loss.
 
-    With --queue or --all-queues, the jobs that an accident deleted return to the running server.
-    Jobs that have run, are still there or are new are left alone.
+    With --queue or --all-queues, deleted jobs are restored into the running server. Jobs that
+    have already run, still exist or are new are not changed.
 
-    Into a folder or an empty server, all data is restored. At an earlier point the queues are
-    paused, since jobs that have finished would run again.
+    If --into is a directory or an empty server, all data is restored. When you restore an earlier
+    point in time, the queues are paused, because jobs that have finished since would run again.
     """
     from sturdis.data.restore import plan
 
@@ -189,9 +197,9 @@ def _needs_queue(typed: _Typed) -> UsageError | None:
     option = f"--{unused[0].replace('_', '-')}"
     return UsageError(
         "usage",
-        f"{option} needs --queue",
-        why="a whole server is restored as it was",
-        do=f"add --queue QUEUE or --all-queues, or leave {option} out",
+        f"{option} requires --queue",
+        why="a full restore brings back the server exactly as it was",
+        do=f"add --queue QUEUE or --all-queues, or remove {option}",
     )
 
 
@@ -243,7 +251,7 @@ def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
     except SturdisError as error:
         # Single queues may still be restorable, so the list of losses is worth printing.
         if error.code != "archive.foreign":  # a backup in export mode has no such point
-            output.warning(f"the latest restore point cannot be loaded: {error.what}: {error.why}")
+            output.warning(f"cannot load the latest restore point: {error.what}: {error.why}")
         return {}
 
 
@@ -278,7 +286,7 @@ def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "L
     except SturdisError as error:
         if obstacle is None or obstacle.code == "archive.foreign":
             raise
-        output.warning(f"the losses cannot be listed: {error.what}")
+        output.warning(f"cannot list the losses: {error.what}")
         raise obstacle from error
     flags = {
         "--include-removed": typed.include_removed,
@@ -393,12 +401,12 @@ def _live_server(typed: _Typed, *, is_needed: bool) -> "Reached | None":
 def _refuse_other_options(typed: _Typed, source: "Source") -> None:
     for option, value in (("--again", typed.again), ("--server", typed.server)):
         if value and (why := source.unused_options.get(option)):
-            do = f"leave {option} out"
+            do = f"remove {option}"
             raise UsageError("usage", f"{option} would have no effect", why=why, do=do)
     option = "--all-queues" if typed.all_queues else "--queue"
     others = {
         "--queue": typed.all_queues and typed.queue,
-        "a folder": typed.place is not None and not typed.is_server,
+        "a directory": typed.place is not None and not typed.is_server,
         "--replace": typed.replace,
     }
     for other in (other for other, is_typed in others.items() if is_typed):
@@ -406,8 +414,10 @@ def _refuse_other_options(typed: _Typed, source: "Source") -> None:
         raise UsageError(
             "usage",
             f"{option} cannot be combined with {other}",
-            why="it adds what was lost to the running server, whose workers go on",
-            do=f"{sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
+            why="this option restores lost jobs into a running server, while its workers keep "
+            "running",
+            do="pass the server with --into:\n"
+            f"  {sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
         )
 
 
@@ -464,16 +474,17 @@ def _require_destination(typed: _Typed) -> None:
     if typed.replace and not typed.is_server:
         raise UsageError(
             "usage",
-            "--replace needs a running server",
-            why="the files in a folder are never replaced",
-            do="add --into redis://HOST:PORT, or leave --replace out",
+            "--replace requires a running server",
+            why="existing files in a directory are never replaced",
+            do="add --into redis://HOST:PORT, or remove --replace",
         )
     if typed.place is None and not typed.dry_run:
         raise UsageError(
             "usage",
-            "no destination given",
-            why="a restore replaces nothing unless it is told to",
-            do=f"{sturdis()} restore … --into DIR, or --dry-run to see what would be restored",
+            "no destination was given",
+            why="Sturdis only restores into a directory or server that you specify",
+            do="add --into DIR or --into redis://HOST:PORT. To see what would be restored, add "
+            "--dry-run",
         )
     if typed.place is not None and not typed.is_server:
         refuse_addresses([typed.place])
@@ -519,7 +530,8 @@ def _staged(
         if not typed.dry_run:
             output.text(point.text(restored, typed.store, resolved), err=True)
             place = ("--into", str(typed.place))
-            do = PLAIN.sturdis("restore", typed.store, "--to", typed.moment, *place, "--yes")
+            again = PLAIN.sturdis("restore", typed.store, "--to", typed.moment, *place, "--yes")
+            do = f"to restore without being asked, run:\n  {again}"
             cli_output.ask("Write it there?", yes=typed.yes, refused="nothing was written", do=do)
             write()
         _print(output, typed, restored, resolved)

@@ -18,8 +18,8 @@ if TYPE_CHECKING:
 option = click.option(
     "--replace",
     is_flag=True,
-    help="Replace all data of a running server that is archived in STORE. --context implies it, "
-    "unless you name queues.",
+    help="Replace all data on the running server that STORE is the backup of. --context implies "
+    "this, unless you specify queues.",
 )
 
 
@@ -46,7 +46,8 @@ def run(
             output.text(f"{describe(planned.restored)}\n{_plan(planned)}", err=not dry_run)
         if not dry_run:
             pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
-            do = command(planned.restored.position, *pause, "--yes")
+            again = command(planned.restored.position, *pause, "--yes")
+            do = f"to replace the data without being asked, run:\n  {again}"
             cli_output.ask("Replace its data?", yes=yes, refused="nothing was changed", do=do)
         return not dry_run
 

@@ -27,7 +27,7 @@ RECIPIENTS_VARIABLE = "STURDIS_RECIPIENTS"
 
 LARGEST_FILE = 1 << 20
 
-_MAKE_ONE = "name a file that `age-keygen -o key` has written"
+_MAKE_ONE = "pass a key file created with `age-keygen -o key`"
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,9 @@ def _absolute(file: str | os.PathLike[str]) -> str:
         raise _empty("--key-file")
     path = str(Path(file).expanduser().absolute())
     if os.pathsep in path:
-        raise _unusable(f"the key file {path}", f"its path has a {os.pathsep!r}", "move the file")
+        raise _unusable(
+            f"the key file {path}", f"its path contains a {os.pathsep!r}", "move the file"
+        )
     return path
 
 
@@ -120,10 +122,11 @@ def load(environ: Mapping[str, str]) -> Keys | None:
     if (texts or public_keys) and importlib.util.find_spec("pyrage") is None:
         raise MachineError(
             "machine.unsupported",
-            "encrypted archives need the package pyrage",
-            why="it has no wheel for musl, as on Alpine, so it is not installed there",
-            do="use a system with glibc, such as Debian; or build it: apk add build-base cargo, "
-            f"then {installation.install_beside('pyrage')}",
+            "encrypted backups require the pyrage package",
+            why="pyrage has no prebuilt package for musl systems such as Alpine, so it is not "
+            "installed there",
+            do="use a system with glibc, such as Debian. To build pyrage instead, run `apk add "
+            f"build-base cargo`, and then {installation.install_beside('pyrage')}",
         )
     if texts:
         secrets: dict[str, str] = {}
@@ -134,8 +137,10 @@ def load(environ: Mapping[str, str]) -> Keys | None:
         if name in environ:  # a secret that did not arrive must not mean a backup in the clear
             raise _empty(name)
     if public_keys:
-        why = "the archiver reads its own archive, to resume and to prove it"
-        raise UsageError("usage.key", "a recipient needs a key too", why=why, do="add --key-file")
+        why = "the backup process must read its own backup to resume and to run restore tests"
+        raise UsageError(
+            "usage.key", "--recipient requires a key file", why=why, do="add --key-file"
+        )
     return None
 
 
@@ -143,12 +148,14 @@ def _read(path: str) -> str:
     source = f"the key file {path}"
     try:
         if not stat.S_ISREG(Path(path).stat().st_mode):
-            why = "it is not a regular file, and a key is read more than once"
-            raise _unusable(source, why, f"{_MAKE_ONE}, or put the key into {KEY_VARIABLE}")
+            why = "the key is read more than once, so it must be in a regular file"
+            raise _unusable(source, why, f"{_MAKE_ONE}, or put the key in {KEY_VARIABLE}")
         with Path(path).open("rb") as file:
             return file.read(LARGEST_FILE).decode("utf-8-sig", errors="replace")
     except PermissionError as error:
-        raise _unusable(source, "permission denied", "let this user read it") from error
+        raise _unusable(
+            source, "permission denied", "give this user permission to read the file"
+        ) from error
     except OSError as error:
         raise _unusable(source, error.strerror or str(error)) from error
 
@@ -158,8 +165,15 @@ def _secrets(source: str, text: str) -> dict[str, str]:
     import pyrage
 
     if text.lstrip().startswith(("age-encryption.org/", "-----BEGIN AGE")):
-        why = "it is encrypted itself"
-        raise _unusable(source, why, f'export {KEY_VARIABLE}="$(age -d FILE)"')
+        why = "the key is itself encrypted"
+        raise _unusable(
+            source,
+            why,
+            (
+                "decrypt it into the environment variable:\n"
+                f'  export {KEY_VARIABLE}="$(age -d FILE)"'
+            ),
+        )
     by_public_key = {}
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
         if line.startswith("#"):
@@ -168,11 +182,11 @@ def _secrets(source: str, text: str) -> dict[str, str]:
             for word in line.split():  # a variable of a .env file has only one line
                 by_public_key[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
         except (pyrage.IdentityError, UnicodeError):
-            kind = "a public key" if line.startswith("age1") else "something else"
-            why = f"line {number} is {kind}, and not a secret key (AGE-SECRET-KEY-1…)"
+            kind = "a public key" if line.startswith("age1") else "unrecognized text"
+            why = f"line {number} is {kind}, not a secret key (AGE-SECRET-KEY-1…)"
             raise _unusable(source, why) from None
     if not by_public_key:
-        raise _unusable(source, "it holds no key")
+        raise _unusable(source, "it does not contain a key")
     return by_public_key
 
 
@@ -183,20 +197,23 @@ def _recipient(text: str) -> str:
     try:
         return str(pyrage.x25519.Recipient.from_str(text))
     except (pyrage.RecipientError, UnicodeError):
-        do = "age-keygen -y FILE    prints the public key of a key file"
+        do = "pass a public key. To print the public key of a key file, run:\n  age-keygen -y FILE"
         raise _unusable(f"the recipient {text}", "it is not a public key (age1…)", do) from None
 
 
 def _refuse_secret(source: str, text: str) -> None:
     if "AGE-SECRET-KEY-" in text.upper():
-        do = f"pass a secret key in a file or in {KEY_VARIABLE}; a recipient begins with age1"
+        do = (
+            f"pass the secret key in a file or in {KEY_VARIABLE}. A recipient is a public key, "
+            "which starts with age1"
+        )
         raise _unusable(source, "it is a secret key", do)
 
 
 def _empty(name: str) -> UsageError:
-    why = "it is empty; perhaps it came from a variable that is not set"
-    return _unusable(name, why, "give it a value, or leave it out for a plain archive")
+    why = "the value is empty, which can mean that an environment variable is not set"
+    return _unusable(name, why, "provide a value, or remove the setting for an unencrypted backup")
 
 
 def _unusable(source: str, why: str, do: str = _MAKE_ONE) -> UsageError:
-    return UsageError("usage.key", f"{source} cannot be used", why=why, do=do)
+    return UsageError("usage.key", f"cannot use {source}", why=why, do=do)

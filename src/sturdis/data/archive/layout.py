@@ -387,7 +387,7 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
     while fill(LONGEST_HEAD) or not at:
         end = buffer.find(b"\r\n", 0, LONGEST_HEAD) + 2
         if end < len(HEAD) or not buffer.startswith(HEAD):
-            raise damaged(name, f"no segment begins at byte {at}")
+            raise damaged(name, f"no segment starts at byte {at}")
         line = bytes(buffer[:end])
         try:
             head = msgspec.json.decode(line[len(HEAD) :], type=SegmentHead)
@@ -444,5 +444,5 @@ def damaged(name: str, why: str) -> ArchiveError:
         "archive.damaged",
         f"{name} is damaged",
         why=why,
-        do=f"{sturdis()} archive verify STORE    shows what can still be restored",
+        do=f"check what can still be restored:\n  {sturdis()} archive verify STORE",
     ).about(name)

@@ -101,9 +101,9 @@ def other_writer(store: Store, why: str) -> ArchiveError:
     """Return the error that another archiver writes to the store."""
     return ArchiveError(
         "archive.other_writer",
-        f"another archiver writes to {store}",
+        f"another backup process is writing to {store}",
         why=why,
-        do="stop one of them, or give each a folder or prefix of its own",
+        do="stop one of the two processes, or give each its own directory or bucket prefix",
     )
 
 
@@ -207,7 +207,9 @@ class Lease:
     def require(self) -> None:
         """Raise `archive.other_writer` if another archiver has the store."""
         if self.is_lost:
-            raise other_writer(self._store, "it is running, and goes on")
+            raise other_writer(
+                self._store, "the other process is still running, and continues the backup"
+            )
 
     def promise(
         self,

@@ -48,7 +48,9 @@ def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
     for chain in chains:
         if period := encryption.locked(store, chain.name):
             why, do = key_periods.lacking(period), key_periods.ADD_KEY
-            raise ArchiveError("archive.key", f"the log lacks {chain.name}", why=why, do=do)
+            raise ArchiveError(
+                "archive.key", f"{chain.name} is missing from the log", why=why, do=do
+            )
 
 
 def _logged(segment: Segment) -> Iterator[tuple[int, Logged]]:

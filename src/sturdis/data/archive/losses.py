@@ -336,9 +336,9 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
             listed = units.listed([queue.short for queue in queues], 8)
             raise UsageError(
                 "usage",
-                f"no lost jobs of {name} are kept, so nothing was accepted",
-                why=f"those of {listed} are",
-                do=f"name one of the queues that `{sturdis()} archive status` shows",
+                f"the backup has no lost jobs for {name}, so nothing was acknowledged",
+                why=f"it only has lost jobs for {listed}",
+                do=f"pass one of the queues that `{sturdis()} archive status` lists",
             )
         selected.update(matches)
     return selected
@@ -353,9 +353,11 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
     if point is not None and point not in points:
         raise UsageError(
             "usage",
-            f"no lost jobs are kept at {point}, so nothing was accepted",
-            why=f"those at {units.listed(points, 5)} are" if points else "no loss is known",
-            do=f"copy the --to that `{sturdis()} archive status` shows with the loss",
+            f"the backup has no lost jobs at {point}, so nothing was acknowledged",
+            why=f"it only has lost jobs at {units.listed(points, 5)}"
+            if points
+            else "no loss was detected",
+            do=f"copy the --to value that `{sturdis()} archive status` shows for the loss",
         )
 
 

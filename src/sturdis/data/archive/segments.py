@@ -279,7 +279,7 @@ def read_snapshot(
         digest.update(chunk)
         yield chunk
     if digest.hexdigest() != record.sha256:
-        raise layout.damaged(name, "its hash does not match its record")
+        raise layout.damaged(name, "its checksum does not match the recorded one")
 
 
 def decompress(name: str, chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -349,10 +349,11 @@ def chains(store: Store, objects: Sequence[tuple[str, int]] | None = None) -> tu
     elif not parsed:
         raise ArchiveError(
             "archive.none",
-            f"there is no archive at {store}",
-            why=f"it has no object {layout.MARKER}"
-            + (f", but {len(objects)} others" if objects else ""),
-            do=f"{PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}    starts one",
+            f"there is no backup at {store}",
+            why=f"the location does not contain {layout.MARKER}"
+            + (f", only {units.counted(len(objects), 'other file')}" if objects else ""),
+            do="check the location. To start a new backup there, run:\n"
+            f"  {PLAIN.sturdis('archive', 'run', 'TARGET', str(store))}",
         )
     return parsed
 
@@ -362,10 +363,11 @@ def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
         restore = PLAIN.sturdis("restore", str(store), "--queue", "QUEUE", "--into", "TARGET")
         raise ArchiveError(
             "archive.foreign",
-            f"{store} holds periodic exports, and this needs an archive of every write",
-            why="exports have only the queues, and nothing of the time between two of them",
-            do=f"{restore}    restores a queue; "
-            "`archive list` shows the exports, and `archive run --exports` adds to them",
+            f"the backup at {store} is in export mode, but this command needs replication mode",
+            why="exports contain only the queues, and only at the times they were taken",
+            do="use `archive list` to list the exports, or `archive run --exports` to continue "
+            "the backup. To restore a queue, run:\n"
+            f"  {restore}",
         )
 
 
@@ -381,8 +383,8 @@ def require_readable(store: Store, owner: str = "") -> None:
     if (version := formats.version_of(content)) > known:
         raise ArchiveError(
             "archive.foreign",
-            f"the archive at {store} was written by a newer Sturdis",
-            why=f"it has format {version}, and this release reads format {known}",
+            f"the backup at {store} was written by a newer version of Sturdis",
+            why=f"it uses format {version}, but this version of Sturdis reads format {known}",
             do="upgrade Sturdis, and run the command again",
         )
     try:
@@ -393,18 +395,22 @@ def require_readable(store: Store, owner: str = "") -> None:
     if marker.format != known:
         raise ArchiveError(
             "archive.foreign",
-            f"the archive at {store} has format {marker.format}",
-            why=f"this release of Sturdis reads format {layout.VERSION}",
-            do="use the release that wrote it, or a newer one",
+            f"the backup at {store} uses format {marker.format}",
+            why=f"this version of Sturdis reads format {layout.VERSION}",
+            do="use the version of Sturdis that wrote the backup, or a newer one",
         )
     if owner and marker.server != owner:
-        whose = f"it is that of {marker.server}" if marker.server else "it does not say whose it is"
+        whose = (
+            f"the backup belongs to {marker.server}"
+            if marker.server
+            else "the backup does not record its server"
+        )
         raise ArchiveError(
             "archive.not_ours",
-            f"the archive at {store} is not known to be that of this server",
-            why=f"{whose}, and this is {owner}: its jobs would run twice",
-            do=f"name an empty place; if the other is gone, `{sturdis()} restore` brings its jobs "
-            "over",
+            f"the backup at {store} may belong to another server",
+            why=f"{whose}, and this is {owner}. The other server's jobs could run twice",
+            do="use an empty backup location. If the other server is gone, restore its jobs "
+            f"with `{sturdis()} restore`",
         )
 
 
@@ -459,9 +465,9 @@ def begin_archive(store: Store, owner: str = "") -> tuple[Chain, ...]:
     if layout.MARKER not in names:
         raise ArchiveError(
             "archive.foreign",
-            f"{store} holds something else",
-            why=f"found {units.listed(names, 3)}, and no {layout.MARKER}",
-            do="name an empty folder or prefix",
+            f"{store} already contains other data",
+            why=f"found {units.listed(names, 3)}, but no {layout.MARKER}",
+            do="use an empty directory or bucket prefix",
         )
     require_readable(store, owner)
     return layout.chains(objects)

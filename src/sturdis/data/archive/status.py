@@ -46,7 +46,7 @@ LOOK_SECONDS = 0.2
 
 PING_BYTES = len(b"*1\r\n$4\r\nPING\r\n")
 
-FOR_A_CLUSTER = f"{USE_EXPORTS} of all masters"
+FOR_A_CLUSTER = f"{USE_EXPORTS}\nThis backs up the queues of all masters"
 
 NO_ARCHIVER = "no archiver follows the server: its writes are not stored"
 
@@ -189,8 +189,8 @@ def proof_problems(
         problems.append(f"the result of the last proof cannot be read: {error.what}")
     # damage is reported by its own record
     if proof is not None and proof.differences and not proof.damaged_chain:
-        headline = "the last restore was not what the server had"
-        headline = "the last proof could not run" if proof.lacks_server else headline
+        headline = "the last restore test did not match the server"
+        headline = "the last restore test could not run" if proof.lacks_server else headline
         problems.append(f"{headline}: {proof.differences[0]}")
     if archiver is not None and archiver.proofs is not None:
         problems += filter(None, [archiver.proofs.problem(proof, clock.now_ms())])

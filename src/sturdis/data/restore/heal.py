@@ -44,9 +44,10 @@ def heal(
     if known and known.store == str(store) and not store.objects():
         raise ArchiveError(
             "archive.none",
-            f"{folder} has no data, and its archive is gone",
-            why=f"a server on it was archived at {store}, and nothing is there now",
-            do="mount its disk or put it back, and try again; another --archive begins anew",
+            f"{folder} has no data, and its backup is missing",
+            why=f"its server was backed up to {store}, but that location is now empty",
+            do="mount the disk or put the backup back, and try again. To start over with no "
+            "data, pass a different --archive",
         )
     restorable = [chain.name for chain in segments.begin_archive(store) if chain.snapshots]
     if not restorable:
@@ -82,28 +83,37 @@ def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError
     if isinstance(error, AfterDamageError):
         why = error.why
         restore = PLAIN.sturdis("restore", address, "--to", shown_time(error.last_ms), *into)
-        do = f"{restore}    restores the last point before it"
+        do = f"restore the last point before the damage:\n  {restore}"
     else:
         why = f"{error.what}: {error.why}"
         restore = PLAIN.sturdis("restore", address, "--to", "TIME", *into)
-        do = f"{PLAIN.sturdis('archive', 'verify', address)}    shows what is intact; {restore}"
+        do = (
+            "check which parts are intact:\n"
+            f"  {PLAIN.sturdis('archive', 'verify', address)}\n"
+            "Restore one of those points:\n"
+            f"  {restore}"
+        )
     return ArchiveError(
         error.code,
-        f"{folder} has no data, and the latest point of its archive cannot be restored",
+        f"{folder} has no data, and the latest point of its backup cannot be restored",
         why=why,
-        do=f"{do}; then run this again",
+        do=f"{do}\nThen run this command again",
     )
 
 
 def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
     restore = PLAIN.sturdis("restore", address, "--into", str(folder))
+    do = f"use an empty backup location, or restore this backup explicitly:\n  {restore}"
     if was_here:  # the latest point is of a later server
         chains = PLAIN.sturdis("archive", "list", address)
-        restore = f"{chains}    shows the range of each server; then {restore} --to TIME"
+        do = (
+            f"use an empty backup location, or list the time range of each server:\n  {chains}\n"
+            f"Then restore the one you want:\n  {restore} --to TIME"
+        )
     return ArchiveError(
         "archive.not_ours",
-        f"{folder} is empty, and {address} holds data",
-        why="the last server that wrote there was not the one of this folder, as far as is known: "
-        "the jobs of a server that runs elsewhere would run twice",
-        do=f"{restore}, or name an empty store",
+        f"{folder} is empty, but the backup at {address} contains data",
+        why="the backup seems to have been last written by another server. If that server is "
+        "still running, its jobs would run twice",
+        do=do,
     )

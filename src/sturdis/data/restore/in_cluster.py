@@ -85,7 +85,7 @@ class Task:
                 given=stdin, wrote=write, last=b"", terminal=False,
             )  # fmt: skip
         if status:
-            why = f"{path} cannot be read"
+            why = f"cannot read {path}"
             raise streams.exec_failed(self.cluster.commands, self.pod, task_pod.CONTAINER, why)
 
 
@@ -108,10 +108,10 @@ def task(
     name = pod_scripts.archive_name(spec)
     archiver = cluster.get(Ref(DEPLOYMENT, name, spec.namespace))
     if archiver is None:
-        raise _not_archived(cluster, spec, f"there is no deployment/{name}")
+        raise _not_archived(cluster, spec, f"deployment/{name} does not exist")
     servers = cluster.get(Ref(STATEFUL_SET, spec.name, spec.namespace)) if with_server else None
     if with_server and servers is None:
-        raise _not_archived(cluster, spec, f"there is no statefulset/{spec.name}")
+        raise _not_archived(cluster, spec, f"statefulset/{spec.name} does not exist")
     ref = Ref(POD, f"{name}-{secrets.token_hex(3)}", spec.namespace)
     manifest = task_pod.pod(ref.name, archiver, servers, environ)
     try:
@@ -134,10 +134,12 @@ def _await_running(cluster: Cluster, ref: Ref) -> None:
             messages = (
                 condition["message"] for condition in conditions if condition.get("message")
             )
-            raise _not_started(cluster, ref, next(messages, f"{START_SECONDS:.0f}s have passed"))
+            raise _not_started(
+                cluster, ref, next(messages, f"timed out after {START_SECONDS:.0f}s")
+            )
         clock.sleep(POLL_SECONDS)
     if pod is None:
-        raise _not_started(cluster, ref, "it was deleted")
+        raise _not_started(cluster, ref, "the pod was deleted")
 
 
 def failure(pod: Manifest) -> str:
@@ -163,17 +165,18 @@ def _phase(pod: Manifest) -> str:
 def _not_started(cluster: Cluster, ref: Ref, why: str) -> ClusterError:
     return ClusterError(
         "cluster.refused",
-        f"pod/{ref.name}, which was to run the command, did not start; nothing was changed",
+        f"pod/{ref.name}, which runs this command, did not start, so nothing was changed",
         why=why,
-        do=f"{cluster.commands.kubectl('get', 'events')}    may say more",
+        do=f"check the cluster's events:\n  {cluster.commands.kubectl('get', 'events')}",
     )
 
 
 def _not_archived(cluster: Cluster, spec: Spec, why: str) -> ArchiveError:
     return ArchiveError(
         "archive.none",
-        f"no archived deployment is in namespace {spec.namespace} of {cluster.name}",
+        f"there is no deployment with a backup in namespace {spec.namespace} of {cluster.name}",
         why=why,
-        do=f"name its namespace with -n NAMESPACE; or {archive_advice(spec)}, and "
-        f"{cluster.commands.sturdis('apply')}",
+        do="if it is in another namespace, pass -n NAMESPACE. To set up a backup, "
+        f"{archive_advice(spec)}, and then run:\n"
+        f"  {cluster.commands.sturdis('apply')}",
     )

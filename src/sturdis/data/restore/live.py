@@ -45,16 +45,16 @@ def require_unused(link: Link, address: Address) -> None:
     other_clients = _other_clients(link, address)
     require_no_eviction(link, address)
     if databases := [name for name in keyspace_info if name[:2] == "db"]:
-        raise in_use(address, f"it has keys in {', '.join(databases)}", "an empty server")
+        raise in_use(address, f"the server has keys in {', '.join(databases)}", "an empty server")
     if count_libraries(link):
-        raise in_use(address, "it has functions", "an empty server")
+        raise in_use(address, "the server has Redis functions", "an empty server")
     end = time.monotonic() + LINGER_SECONDS
     while other_clients and time.monotonic() < end:
         clock.sleep(0.1)
         other_clients = _other_clients(link, address)
     if other_clients:
         why = f"{other_clients} other client{'s are' if other_clients > 1 else ' is'} connected"
-        raise in_use(address, why, "stopped workers and producers")
+        raise in_use(address, why, "all workers and producers stopped")
 
 
 def _other_clients(link: Link, address: Address) -> int:
@@ -69,9 +69,9 @@ def _other_clients(link: Link, address: Address) -> int:
 def _not_visible(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.not_allowed",
-        f"whether {address} is empty and unused cannot be seen",
+        f"cannot check whether {address} is empty and unused",
         why=why,
-        do="name a user who may INFO, CLIENT LIST, RESTORE and UNLINK",
+        do="connect as a user with permission for INFO, CLIENT LIST, RESTORE and UNLINK",
     )
 
 
@@ -83,9 +83,10 @@ def require_no_eviction(link: Link, address: Address) -> None:
     if policy != "noeviction" and fields.get("maxmemory", "0") != "0":
         raise TargetError(
             "target.refused",
-            f"{address} may delete what is restored",
+            f"{address} could evict the restored data",
             why=f"maxmemory-policy is {policy}",
-            do="set maxmemory-policy noeviction there, or restore into a folder: --into DIR",
+            do="set maxmemory-policy to noeviction on that server, or restore into a directory "
+            "with --into DIR",
         )
 
 
@@ -147,9 +148,13 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
     keyspace_info = client.info(source, "keyspace")
     fields_expire = not isinstance(keyspace_info, Unseen) and replies.fields_expire(keyspace_info)
     if fields_expire and target.version[:2] < FIELDS_EXPIRE[target.product]:
-        raise _cannot_hold(address, f"hash fields have an expiry, which {target} does not know")
+        raise _cannot_hold(
+            address, f"the backup has hash fields with an expiry, which {target} does not support"
+        )
     if target.too_old and count_libraries(source):
-        raise _cannot_hold(address, f"there are functions, which {target} does not know")
+        raise _cannot_hold(
+            address, f"the backup has Redis functions, which {target} does not support"
+        )
     for db in keyspace.databases(source):
         with keyspace.selected(source, db):
             for keys in steps(source):
@@ -157,16 +162,19 @@ def dialect_for(source: Link, target: Release | None, address: Address) -> Diale
                 for key, kind in zip(keys, kinds, strict=True):
                     if kind not in key_copy.FIRST and kind != "none":
                         problem = f"{printable(text(key))} has the type {kind}"
-                        raise _cannot_hold(address, f"{problem}, which only DUMP can copy")
+                        raise _cannot_hold(
+                            address, f"{problem}, which can only be copied with DUMP"
+                        )
     return Dialect(fields_expire, before_7=target.too_old)
 
 
 def _cannot_hold(address: Address, why: str) -> TargetError:
     return TargetError(
         "target.refused",
-        f"{address} cannot hold what the archive has; nothing was written",
+        f"{address} cannot store the data in this backup, so nothing was written",
         why=why,
-        do="restore into a server of the archived release, or into a folder: --into DIR",
+        do="restore into a server of the version that was backed up, or into a directory with "
+        "--into DIR",
     )
 
 
@@ -232,8 +240,8 @@ class Copying:
                     foreign_keys = foreign.lasting() if can_detect else 0
                 is_last = not keys
                 if foreign_keys:  # a worker would take jobs whose data is not there yet
-                    why = f"others have changed {foreign_keys} of its keys meanwhile"
-                    raise in_use(self._address, why, "stopped workers and producers")
+                    why = f"other clients changed {foreign_keys} of its keys during the restore"
+                    raise in_use(self._address, why, "all workers and producers stopped")
                 self._tell(CopyProgress("copying keys", log.count, total, "keys"))
         with signals.deferred():
             self._copy_functions()  # last and atomically, so that no function has to be undone

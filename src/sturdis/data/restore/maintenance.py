@@ -100,10 +100,12 @@ def _require_memory(live: Link) -> None:
     if available is not None and MEMORY_MARGIN * used > available:
         raise ServerError(
             "server.missing",
-            "there is no memory for a test restore",
-            why=f"the data takes {units.human_bytes(used)}, and {units.human_bytes(available)} "
-            "are available; nothing is pruned without a proof",
-            do="add memory, or pass --no-snapshots and prove and prune on another machine",
+            "there is not enough memory for a restore test",
+            why=f"the data needs {units.human_bytes(used)}, but only "
+            f"{units.human_bytes(available)} is available. Old restore points are not pruned "
+            "until a test passes",
+            do="add memory, or pass --no-snapshots and run `archive prove` and `archive prune` "
+            "on another machine",
         )
 
 

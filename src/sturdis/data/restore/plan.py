@@ -98,7 +98,7 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
             "usage.moment",
             f"cannot read {text!r} as a time",
             why=str(error),
-            do=f"--to takes {FORMS}",
+            do=f"set --to to {FORMS}",
         ) from error
 
 
@@ -107,9 +107,9 @@ def ambiguous_number(text: str) -> UsageError:
     return UsageError(
         "usage.moment",
         f"{text} is ambiguous",
-        why="it may be a time or a replication offset",
-        do=f"--to {times.with_colons(text) or 'HH:MM'} for a time, or --to ID:{int(text)} for an "
-        f"offset, with the replication ID that `{sturdis()} archive log` shows",
+        why="the value could be a time or a replication offset",
+        do=f"for a time, pass --to {times.with_colons(text) or 'HH:MM'}. For an offset, pass "
+        f"--to ID:{int(text)}, using the replication ID from `{sturdis()} archive log`",
     )
 
 
@@ -131,8 +131,10 @@ def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset 
         raise UsageError(
             "usage.moment",
             f"{number} is ambiguous",
-            why="the archive has it both as a replication offset and as a Unix time",
-            do=f"--to {shown_time(time_ms)}, or the position as `{sturdis()} archive log` shows it",
+            why="in this backup, the value is valid both as a replication offset and as a Unix "
+            "time",
+            do=f"pass --to {shown_time(time_ms)}, or the full position from `{sturdis()} archive "
+            "log`",
         )
     return AtOffset(number) if is_held else AtTime(time_ms)
 
@@ -202,7 +204,8 @@ def select(
                 if any(history.startswith(known) for history in histories):
                     return _at_offset(chain, end, is_last=chain is restorable[-1])
             raise no_moment(
-                "the archive has no data of this server", "name the store of its archive"
+                "the backup has no data from this server",
+                "pass the location of this server's backup",
             )
 
 
@@ -210,7 +213,7 @@ def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Select
     begun = [chain for chain in restorable if chain.snapshots[0].time_ms <= time_ms]
     if not begun:
         first = shown_time(restorable[0].snapshots[0].time_ms)
-        raise no_moment(f"the archive begins at {first}", f"--to {first}, or later")
+        raise no_moment(f"the backup starts at {first}", f"pass --to {first} or a later time")
     chain, is_last = begun[-1], begun[-1] is restorable[-1]
     snapshot = [place for place in chain.snapshots if place.time_ms <= time_ms][-1]
     objects = [stored for stored in chain.segments if stored.place.time_ms < time_ms]
@@ -220,8 +223,8 @@ def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Select
         later = shown_time(restorable[len(begun)].snapshots[0].time_ms)
         before = shown_time(end.time_ms)
         raise no_moment(
-            f"nothing was archived between {before} and {later}",
-            f"--to {before}, or --to {later}",
+            f"nothing was backed up between {before} and {later}",
+            f"pass --to {before} or --to {later}",
         )
     return replace(selection, reaches_end=selection.reaches_end and is_last, until_ms=time_ms)
 
@@ -251,8 +254,8 @@ def _chain_with_position(
                 {layout.position(min(histories[chain.name]), offset) for chain in containing}
             )
             raise no_moment(
-                f"{len(named)} histories of the server have offset {offset}: it was restarted",
-                " or ".join(f"--to {position}" for position in named),
+                (f"offset {offset} occurs {len(named)} times in the backup, due to restarts"),
+                "pass " + " or ".join(f"--to {position}" for position in named),
             )
     if containing:
         return containing[-1]
@@ -262,7 +265,8 @@ def _chain_with_position(
     )
     position = layout.position(wanted.history, offset) if wanted.history else f"offset {offset}"
     raise no_moment(
-        f"{position} is not in the archive", f"the last chains have {', '.join(ranges)}"
+        f"{position} is not in the backup",
+        f"use a position within the most recent ranges: {', '.join(ranges)}",
     )
 
 
@@ -309,35 +313,45 @@ def no_moment(why: str, do: str) -> ArchiveError:
     """Return the error that the archive lacks a restore point; `do` names the nearest."""
     return ArchiveError(
         "archive.moment",
-        "this point cannot be restored",
+        "cannot restore this point in time",
         why=why,
-        do=f"{do}; `{sturdis()} archive list STORE` shows what can be restored",
+        do=f"{do}\nTo list what can be restored, run:\n  {sturdis()} archive list STORE",
     )
 
 
 def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
     """Return the error that the archive has no flush, though a gap may hide one."""
     if not gaps:
-        return no_moment("the archive has no FLUSHALL or FLUSHDB", "--to takes a time as well")
+        return no_moment(
+            "the backup contains no FLUSHALL or FLUSHDB", "pass a time with --to instead"
+        )
     since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
     return no_moment(
-        f"the archive has no FLUSHALL or FLUSHDB, and nothing between {since} and {until}",
-        f"if it was then, --to {since} is the last point before it",
+        f"the backup contains no FLUSHALL or FLUSHDB, and has a gap between {since} and {until}",
+        (
+            f"if the flush happened during that gap, pass --to {since} to restore the last point "
+            "before it"
+        ),
     )
 
 
 def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
     """Return the error that the archive has no such accident, though a gap may hide it."""
-    why = f"the archive has no {sought}"
+    why = f"the backup contains no {sought}"
     if gaps:
         since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
-        why += f", and nothing between {since} and {until}"
-    return no_moment(why, f"`{sturdis()} archive log --accidents STORE` lists the accidents")
+        why += f", and has a gap between {since} and {until}"
+    return no_moment(
+        why,
+        (f"list the bulk deletions in the backup:\n  {sturdis()} archive log --accidents STORE"),
+    )
 
 
 def no_snapshot() -> ArchiveError:
     """Return the error that nothing can be restored yet."""
-    return no_moment("the archive holds no complete snapshot yet", "wait for the first one")
+    return no_moment(
+        "the backup has no complete snapshot yet", "wait until the first snapshot is saved"
+    )
 
 
 def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:

@@ -165,19 +165,19 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     except RefusedError as error:
         raise TargetError(
             "target.not_allowed",
-            "the server's keys and jobs cannot be counted for a proof",
+            "cannot count the server's keys and jobs for the restore test",
             why=str(error),
-            do=f"give the archiver's user the rights {' '.join(RIGHTS)}",
+            do=f"give the backup's Redis user these permissions: {' '.join(RIGHTS)}",
         ) from error
     if cause := lost_master(info):
-        raise _behind(address, cause, "repair the replica, or archive the master")
+        raise _behind(address, cause, "fix the replica, or back up the master instead")
     if status.await_stored(link, 0, 0) is None:
-        raise _behind(address, "no archiver follows the server")
+        raise _behind(address, "no backup process is connected to the server")
     store = open_store(address)
     seconds = STORED_SECONDS + status.patience(lease.read(store)) - status.STORED_WITHIN
     coverage = status.await_coverage(store, link, info, seconds)
     if (behind := place.offset - (coverage.acknowledged or 0)) > 0:
-        raise _behind(address, f"{behind} bytes were not stored within {seconds:.0f}s")
+        raise _behind(address, f"{behind} bytes were not backed up within {seconds:.0f}s")
     # Equal counts would hide a store that ends early, and a server that has lost its keys.
     shrunk = shrinkage.find(store, coverage.chains) if with_losses else None
     losses = (f"{shrunk}: {shrunk.advice(str(store), str(link.address))}",) if shrunk else ()
@@ -188,9 +188,13 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
 def _behind(address: str, why: str, do: str = "") -> ArchiveError:
     return ArchiveError(
         "archive.behind",
-        f"the archive at {address} does not get what the server writes",
+        f"the backup at {address} is not receiving the server's writes",
         why=why,
-        do=do or f"{sturdis()} archive run TARGET STORE, and read its messages",
+        do=do
+        or (
+            "start the backup process, and check its output:\n"
+            f"  {sturdis()} archive run TARGET STORE"
+        ),
     )
 
 

@@ -158,7 +158,7 @@ class _LiveServer:
             if status.count_archivers(self.link) > 1:  # the first to answer may be another store's
                 coverage = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
                 if coverage.lacking:
-                    raise no_moment(coverage.lacking, "wait for its archiver")
+                    raise no_moment(coverage.lacking, "wait for the backup process to catch up")
             now = run.choose(self._store, segments.chains(self._store), UpTo(offset, histories))
             if known_damage := damage.recorded(self._store, now.chain):
                 raise no_moment(str(known_damage), damage.RECORDED)
@@ -224,7 +224,10 @@ class _LiveServer:
             try:
                 self._run(follow_up)
             except TargetError as error:
-                error.why += f"; its keys are replaced already, and were the old ones at {position}"
+                error.why += (
+                    ". The server's keys have already been replaced. Its old data is in the "
+                    f"backup at {position}"
+                )
                 raise
         return position if is_archived else None
 
@@ -294,18 +297,21 @@ class _LiveServer:
     def _await_archiver(self, offset: int) -> None:
         stored = status.await_stored(self.link, offset, ARCHIVED_SECONDS)
         if stored is None:
-            raise self._not_archived("no archiver follows the server")
+            raise self._not_archived("no backup process is connected to the server")
         if stored < offset:
-            late = f"{offset - stored} bytes were not stored within {ARCHIVED_SECONDS:.0f}s"
+            late = f"{offset - stored} bytes were not backed up within {ARCHIVED_SECONDS:.0f}s"
             raise self._not_archived(late)
 
     def _not_archived(self, why: str) -> ArchiveError:
         check = PLAIN.sturdis("archive status", str(self._address), str(self._store))
         return ArchiveError(
             "archive.behind",
-            f"the data of {self._address} is not in {self._store}, so it is not replaced",
-            why=f"{why}; the restore could not be undone",
-            do=f"{check}    says what the archiver lacks",
+            (
+                f"the data on {self._address} is not backed up in {self._store}, so it was not "
+                "replaced"
+            ),
+            why=f"{why}, so the restore could not be undone",
+            do=f"check the state of the backup:\n  {check}",
         )
 
 
@@ -359,7 +365,7 @@ def _library_changes(old: Mapping[bytes, bytes], new: Mapping[bytes, bytes]) -> 
 def _spare_taken(address: Address) -> TargetError:
     return TargetError(
         "target.in_use",
-        f"the data of {address} was not replaced",
-        why="another client has changed a spare database in which the keys are staged",
-        do="run the same command again, when no other restore is running",
+        f"the data on {address} was not replaced",
+        why="another client changed the spare database that the restore uses for staging",
+        do="make sure that no other restore is running, and run the same command again",
     )

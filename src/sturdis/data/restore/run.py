@@ -342,7 +342,9 @@ class Restoring:
             _translate(files, download)
             return download, program
         if not readers:
-            why = f"its format is {format_}; here: {', '.join(map(str, candidates))}"
+            why = (
+                f"it uses format {format_}, and this machine has {', '.join(map(str, candidates))}"
+            )
             raise limits.no_reader(download.record.server, why)
         return download, plan.scratch_server(readers, archived, self._target)
 
@@ -493,7 +495,7 @@ def loaded(
             yield all_fetched[0], scratch
     except EndedError as error:
         if re.search(_UNKNOWN_CONTENT, str(error)):
-            why = f"{program} ended with: {error}"
+            why = f"{program} exited with: {error}"
             raise limits.no_reader(coming.record.server, why) from error
         raise _not_loaded(str(error)) from error
 
@@ -506,7 +508,7 @@ def _require_checksum(base: Path) -> None:
         tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
     # With these bytes alone `fits` is true only if the format or the writer has no checksum.
     if crc != 0 and not checksum.fits(head + tail):
-        raise _not_loaded("the checksum of the snapshot does not match")
+        raise _not_loaded("the snapshot's checksum does not match")
 
 
 def is_release(server: Server, wanted: str) -> bool:
@@ -529,7 +531,7 @@ def _not_loaded(why: str) -> DataError:
         "data.not_proven",
         "the server cannot load this restore point",
         why=why,
-        do=f"{sturdis()} restore … --server PATH, with the release that wrote it",
+        do="add --server PATH with a binary of the version that was backed up",
     )
 
 

@@ -302,9 +302,10 @@ class _RequestHandler(socketserver.StreamRequestHandler):
             raise
         raise TargetError(
             "target.in_use",
-            f"{login} lives, and another server asks for its data",
-            why="its jobs would run twice",
-            do=f"{sturdis()} restore STORE --into PLACE, if you want a copy",
+            f"another server requested the data of {login}, which is still running",
+            why="the jobs would run twice",
+            do="if you want a copy, restore the backup explicitly:\n"
+            f"  {sturdis()} restore STORE --into PLACE",
         )
 
     def _restore(self, replica: Address) -> Notice:
@@ -407,4 +408,4 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         for words in self._commands():
             if words[:2] == [b"REPLCONF", b"ACK"] and int(words[2]) >= self._sent:
                 return
-        raise ConnectionError("it closed the connection before the end")
+        raise ConnectionError("the server closed the connection before the transfer finished")

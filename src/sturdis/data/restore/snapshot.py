@@ -79,9 +79,10 @@ def make(
             if manifest is None or manifest.base is None:
                 raise DataError(
                     "data.not_proven",
-                    "no snapshot was made",
-                    why="the server did not rewrite its file",
-                    do=f"{sturdis()} archive snapshot --server PATH STORE, with {archived}",
+                    "no snapshot was created",
+                    why="the temporary server did not rewrite its append-only file",
+                    do=f"pass a binary of {archived}:\n"
+                    f"  {sturdis()} archive snapshot --server PATH STORE",
                 )
             content = chunks(files.parts / os.fsdecode(manifest.base.name))
             origin = Origin(archived, keys, fetched.record.address)
@@ -151,8 +152,12 @@ def _snapshot_release(program: Server, wanted: str) -> str:
     if not is_release(program, wanted):
         raise ServerError(
             "server.missing",
-            f"no {wanted or 'server of the archived release'} is installed to write the snapshot",
-            why=f"{release} may write one that it cannot read",
-            do=f"{sturdis()} archive snapshot --server PATH STORE, with that release",
+            (
+                "cannot write the snapshot, because no "
+                f"{wanted or 'server of the version that was backed up'} is installed"
+            ),
+            why=f"{release} might write a snapshot that the original version cannot read",
+            do="pass a binary of that version:\n"
+            f"  {sturdis()} archive snapshot --server PATH STORE",
         )
     return wanted

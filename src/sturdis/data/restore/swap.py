@@ -63,12 +63,15 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
     free = [db for db in reversed(range(databases)) if db not in {*live.keys, *needed}]
     if len(free) < len(needed) or any(db >= databases for db in needed):
         listed = ", ".join(map(str, needed))
-        why = f"databases {listed} need an unused one each; it has {len(free)} of {databases}"
-        raise _no_room(name, why, "raise its setting `databases`")
+        why = (
+            f"each restored database ({listed}) needs an unused one for staging, but the server "
+            f"has {len(free)} unused of {databases}"
+        )
+        raise _no_room(name, why, "increase the server's `databases` setting")
     alone = live.overhead + restored.memory
     if maxmemory and alone > maxmemory:
-        why = f"it would need {human_bytes(alone)}; maxmemory is {human_bytes(maxmemory)}"
-        raise _no_room(name, why, "raise its maxmemory")
+        why = f"the data needs {human_bytes(alone)}, but maxmemory is {human_bytes(maxmemory)}"
+        raise _no_room(name, why, "increase maxmemory")
     both_fit = not maxmemory or alone + live.memory <= MEMORY_SHARE * maxmemory
     return Swap(dict(zip(needed, free, strict=False)), bool(live.keys) and not both_fit)
 
@@ -120,7 +123,7 @@ def flushes(databases: Collection[int]) -> list[Command]:
 def _no_room(name: str, why: str, do: str) -> TargetError:
     return TargetError(
         "target.refused",
-        f"{name} has no room for the restored keys; nothing was written",
+        f"{name} has no room for the restored keys, so nothing was written",
         why=why,
-        do=f"{do}, or restore a single queue: --queue QUEUE",
+        do=f"{do}, or restore a single queue with --queue QUEUE",
     )

@@ -62,11 +62,11 @@ def parse(text: str, now_ms: int | None) -> int:
     if now_ms is not None and (age := _AGE.fullmatch(text)):
         return now_ms - round(parse_duration(age["duration"]) * 1000)
     if _DOTTED.search(text):
-        raise ValueError("hours, minutes and seconds are separated by colons, as in 14:02:11")
+        raise ValueError("hours, minutes and seconds must be separated by colons, as in 14:02:11")
     try:
         return _to_ms(datetime.fromisoformat(text))
     except ValueError:
-        raise ValueError("it has none of the known forms") from None
+        raise ValueError("the format is not recognized") from None
 
 
 def _with_iso_date(text: str) -> str:
@@ -81,14 +81,14 @@ def _resolve(match: re.Match[str], now_ms: int | None) -> datetime:
     hour, day = int(match["hour"]), (match["day"] or "").lower()
     if match["half"]:
         if hour not in range(1, 13):
-            raise ValueError("with am or pm the hour is 1 to 12")
+            raise ValueError("with am or pm, the hour must be between 1 and 12")
         hour = hour % 12 + 12 * (match["half"].lower() == "pm")
     microsecond = int((match["fraction"] or "")[:6].ljust(6, "0"))
     clock = time(hour, int(match["minute"] or 0), int(match["second"] or 0), microsecond)
     if day[:1].isdigit():
         return _in_zone(datetime.combine(date.fromisoformat(day), clock), match["zone"])
     if now_ms is None:
-        raise ValueError("it has no date")
+        raise ValueError("the date is missing")
     now = datetime.fromtimestamp(now_ms / 1000, _zone(match["zone"] or ""))
     shifts = {"today": (0,), "yesterday": (-1,), "": (-1, 0, 1)}[day]
     candidates = (datetime.combine(now.date() + timedelta(days), clock) for days in shifts)
@@ -105,9 +105,12 @@ def _in_zone(wall: datetime, name: str | None) -> datetime:
             reading for reading in readings if reading.astimezone().tzname() == name.upper()
         }
         if not readings:
-            raise ValueError(f"{name} is not the local zone; write UTC, +01:00 or Europe/Berlin")
+            raise ValueError(
+                f"{name} is not the local time zone. Use UTC, an offset such as +01:00, or a name "
+                "such as Europe/Berlin"
+            )
     if len(readings) > 1:
-        raise ValueError("the clocks changed at that time; add the offset, such as +01:00")
+        raise ValueError("the clocks changed at that time. Add the UTC offset, such as +01:00")
     return readings.pop()
 
 
@@ -121,7 +124,7 @@ def _zone(name: str) -> tzinfo | None:
     try:
         return ZoneInfo(name) if "/" in name else None
     except ZoneInfoNotFoundError:
-        raise ValueError(f"there is no time zone {name}") from None
+        raise ValueError(f"the time zone {name} is unknown") from None
 
 
 def _to_ms(point: datetime) -> int:

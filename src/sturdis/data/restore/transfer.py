@@ -16,7 +16,6 @@ from sturdis.model import replies
 from sturdis.model.address import Address
 from sturdis.model.commands import PLAIN
 from sturdis.model.replies import ErrorReply, Reply, text
-from sturdis.text.invocation import sturdis
 
 FIRST_BATCH, LARGEST_BATCH = 50, 2000
 BATCH_BYTES = 1 << 20
@@ -153,8 +152,8 @@ class Transfer:
             values = [value for value in values if value.key not in repeated]
             # Unlike RESTORE, these commands would write over another client's key.
             if foreign_keys := self._existing([value.key for value in values]):
-                why = f"others have created {foreign_keys} of its keys meanwhile"
-                raise in_use(self._address, why, "stopped workers and producers")
+                why = f"other clients created {foreign_keys} of its keys during the restore"
+                raise in_use(self._address, why, "all workers and producers stopped")
         self._log.add(self._db, [value.key for value in values])
         try:
             ask(self._target, (command for value in values for command in value.writes))
@@ -171,11 +170,14 @@ class Transfer:
 def require(reply: Reply, what: str, address: Address) -> None:
     """Raise `target.refused` for an error reply to writing `what`."""
     if isinstance(reply, ErrorReply):
-        do = f"restore into a folder, and {PLAIN.sturdis('up', '--data', 'DIR')}"
+        do = (
+            "restore into a directory instead, and then start a server on it:\n"
+            f"  {PLAIN.sturdis('up', '--data', 'DIR')}"
+        )
         if reply.text.startswith("NOPERM"):
             do = (
-                "run it again as a user who may do that: --into redis://USER@HOST:PORT, with the "
-                "password in REDISCLI_AUTH"
+                "connect as a user with that permission: pass --into redis://USER@HOST:PORT, and "
+                "put the password in REDISCLI_AUTH"
             )
         raise TargetError(
             "target.refused",
@@ -191,6 +193,6 @@ def in_use(address: Address, why: str, wanted: str) -> TargetError:
         "target.in_use",
         f"{address} is in use",
         why=why,
-        do=f"{sturdis()} restore again with {wanted}, or into a folder: --into DIR; --replace "
-        "replaces all data of an archived server",
+        do=f"run the restore again with {wanted}, or restore into a directory with --into DIR.\n"
+        "To replace all data on the server that this backup belongs to, add --replace",
     )

@@ -138,10 +138,11 @@ def mend_each(
     if server.unreached:
         raise TargetError(
             "target.cluster",
-            f"{option} cannot cover the Redis Cluster of {server.name}; nothing was changed",
+            (f"{option} cannot reach all masters of {server.name}, so nothing was changed"),
             why="; ".join(f"{name}: {why}" for name, why in server.unreached.items()),
-            do="start the missing masters, or run this where every address that "
-            f"{server.commands.redis('cluster', 'nodes')}    lists can be reached",
+            do="start the missing masters, or run this command on a machine that can reach "
+            "every node. To list the nodes, run:\n"
+            f"  {server.commands.redis('cluster', 'nodes')}",
         )
     is_replica = server.slots is not None and not server.slots.own
     nodes = (*server.masters, *([server.address] if named_too and is_replica else ()))

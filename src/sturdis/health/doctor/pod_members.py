@@ -90,9 +90,12 @@ def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) ->
     if masters or pod not in _loadable(pods):
         raise UsageError(
             "usage",
-            f"{masters[0]} is master" if masters else f"{pod} has no data to be promoted with",
-            why=_describe(pods) or "the spec does not have topology: sentinel",
-            do=f"{cluster.commands.sturdis('doctor')}    says whether a choice is needed",
+            f"{masters[0]} is already the master"
+            if masters
+            else f"{pod} has no data, so it cannot be promoted",
+            why=_describe(pods) or "sturdis.yaml does not set topology: sentinel",
+            do="check whether you need to choose a master:\n"
+            f"  {cluster.commands.sturdis('doctor')}",
         )
     if not dry_run:
         _ask(cluster, spec, list(pods).index(pod), "promote")

@@ -208,9 +208,10 @@ def doctor(
     if store is not None and (data is not None or isinstance(target, ClusterRequest)):
         raise UsageError(
             "usage",
-            "--archive needs the address of one server",
-            why="an archive is compared with its server; that of a deployment is checked anyway",
-            do=f"{sturdis()} doctor ADDRESS --archive STORE",
+            "--archive requires the address of a single server",
+            why="a backup is compared with its server. For a deployment, the backup is checked "
+            "automatically",
+            do=f"pass the server's address:\n  {sturdis()} doctor ADDRESS --archive STORE",
         )
     rules = ignoring.parse(ignore).plus(spec.ignore if spec else ())
     stated = (expect,) if isinstance(expect, str) else tuple(expect)
@@ -551,8 +552,10 @@ def _follow(
     if isinstance(state, Progress):
         raise state.overdue(
             "cluster.not_serving",
-            f"node {plan.node} is declared off, but {plan.pod_name} is not serving on another one "
-            f"after {plan.seconds:.0f}s",
+            (
+                f"node {plan.node} is marked as powered off, but {plan.pod_name} is not ready on "
+                f"another node after {plan.seconds:.0f}s"
+            ),
             commands.kubectl("get", "pods,pvc,events"),
         )
     return _node_of(state)

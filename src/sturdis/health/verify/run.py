@@ -112,7 +112,7 @@ def _enter_and_check(
     except TargetError as error:
         if error.code != "target.quota":
             raise
-        coverage = not_searched(Unseen("the quota is used up"))
+        coverage = not_searched(Unseen("the provider's command quota is used up"))
         return ServerReport(str(located.address), (used_up(error.why),), coverage)
 
 
@@ -194,7 +194,9 @@ def _check_masters(
     if not nodes:
         raise next(iter(failed.values()))
     unreached = {**cluster.unreached, **{address: error.why for address, error in failed.items()}}
-    restarted = NotVisible("the nodes of a Redis Cluster are not restarted") if restarts else None
+    restarted = (
+        NotVisible("Sturdis does not restart the nodes of a Redis Cluster") if restarts else None
+    )
     reports = [
         checks.check_and_log(spec, replace(facts, restarted=restarted))
         for facts in masters.share_facts(nodes, unreached)

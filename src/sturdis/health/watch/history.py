@@ -176,9 +176,10 @@ class History:
         except sqlite3.Error as error:
             raise OutputError(
                 "output.file",
-                f"the history in {self._path} cannot be used",
+                f"cannot use the history in {self._path}",
                 why=str(error),
-                do="make room on its disk; if the file is damaged, delete it and restart",
+                do="free some disk space. If the file is damaged, delete it and restart the "
+                "watcher",
             ) from error
 
     def record(

@@ -60,7 +60,7 @@ def default_folder(target: str) -> Path:
     try:
         return state_folder() / "watch" / hashlib.sha256(target.encode()).hexdigest()[:16]
     except OSError as error:
-        raise _unusable("the default state folder", error) from error
+        raise _unusable("the default state directory", error) from error
 
 
 def name_beside_up(server: UpServer) -> str:
@@ -98,9 +98,9 @@ class StateFolder(AbstractContextManager["StateFolder"]):
                 raise _unusable(str(path), error) from error
             raise DataError(
                 "data.locked",
-                f"another `sturdis watch` uses {path}",
-                why="two watchers with one state would tell everything twice",
-                do="stop the other one, or name another folder with --state DIR",
+                f"another `sturdis watch` is using {path}",
+                why="two watchers that share a state directory would send every alert twice",
+                do="stop the other watcher, or pass another directory with --state DIR",
             ) from error
 
     def __exit__(self, *_error: object) -> None:
@@ -128,9 +128,9 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         if state.target != target:
             raise DataError(
                 "data.foreign",
-                f"{self.path} has the state of another target",
+                f"{self.path} contains the state for another server",
                 why=f"it was written for {state.target}, not for {target}",
-                do="name another folder with --state DIR",
+                do="pass another directory with --state DIR",
             )
         return state
 
@@ -151,16 +151,16 @@ class StateFolder(AbstractContextManager["StateFolder"]):
         except OSError as error:
             raise OutputError(
                 "output.file",
-                f"the state could not be written to {self._file}",
+                f"cannot write the state to {self._file}",
                 why=error.strerror or str(error),
-                do="make room on its disk, or name another folder with --state DIR",
+                do="free some disk space, or pass another directory with --state DIR",
             ) from error
 
 
 def _unusable(name: str, error: OSError | sqlite3.Error) -> DataError:
     return DataError(
         "data.not_writable",
-        f"the state cannot be kept in {name}",
+        f"cannot save the state in {name}",
         why=getattr(error, "strerror", None) or str(error),
-        do="name a folder that you can write to with --state DIR",
+        do="pass a writable directory with --state DIR",
     )

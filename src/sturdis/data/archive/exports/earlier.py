@@ -178,5 +178,5 @@ class EarlierExport:
         self._file.seek(at)
         line = export_format.decode(self._file.readline(), "the previous export")
         if not isinstance(line, kind):
-            raise export_format.BadLineError("it has changed since it was indexed")
+            raise export_format.BadLineError("it changed after it was indexed")
         return line

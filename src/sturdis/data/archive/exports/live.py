@@ -143,10 +143,11 @@ def require_complete(gaps: Sequence[str]) -> None:
     if gaps:
         raise TargetError(
             "target.unreachable",
-            "only a part of the queues can be read, and a part is never taken for a backup",
+            "only some of the queues can be read, so the backup would be incomplete",
             why="; ".join(gaps),
-            do=f"`{sturdis()} queues TARGET` shows what can be read; for one database, end the "
-            "address with its number",
+            do="to back up a single database, end the address with its number. To see what can "
+            "be read, run:\n"
+            f"  {sturdis()} queues TARGET",
         )
 
 

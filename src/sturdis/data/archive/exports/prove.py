@@ -75,9 +75,10 @@ def _scratch_server(program: str | None, folder: Path, databases: int) -> Iterat
     except (scratch.EndedError, OSError) as error:
         raise ServerError(
             "server.exited",
-            f"the export could not be restored into {server}",
-            why=str(error) or "it ended",
-            do="check that this machine has memory for all jobs, or name another --server",
+            f"cannot restore the export into {server}",
+            why=str(error) or "the temporary server exited",
+            do="check that this machine has enough memory for all jobs, or pass another binary "
+            "with --server",
         ) from error
 
 

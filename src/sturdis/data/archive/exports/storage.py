@@ -57,9 +57,12 @@ def require_usable(store: Store) -> Listing:
         is_archive = layout.MARKER in objects.sizes
         raise ArchiveError(
             "archive.foreign",
-            f"{store} holds {'an archive of every write' if is_archive else 'something else'}",
-            why=f"found {units.listed(foreign, 3)}, and no {EXPORTS_MARKER}",
-            do="name an empty folder or prefix for the exports",
+            (
+                f"{store} already contains "
+                f"{('a backup in replication mode' if is_archive else 'other data')}"
+            ),
+            why=f"found {units.listed(foreign, 3)}, but no {EXPORTS_MARKER}",
+            do="use an empty directory or bucket prefix for the exports",
         )
     return objects
 
@@ -160,7 +163,7 @@ def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Rec
     except ValueError as error:
         raise layout.damaged(name, str(error)) from error
     if record.time_ms != time_ms:
-        raise layout.damaged(name, "it describes another export")
+        raise layout.damaged(name, "it describes a different export")
     return record
 
 
@@ -182,7 +185,7 @@ def read(store: Store, record: Record) -> Iterator[bytes]:
         digest.update(chunk)
         yield chunk
     if digest.hexdigest() != record.sha256:
-        raise layout.damaged(name, "its hash is not that of its record")
+        raise layout.damaged(name, "its checksum does not match the recorded one")
 
 
 def lines(
@@ -224,7 +227,7 @@ def no_room(why: str) -> OutputError:
     """Return the error that the temporary copy of an export cannot be written."""
     return OutputError(
         "output.file",
-        "the temporary file of an export cannot be written",
+        "cannot write the temporary file for an export",
         why=why,
-        do="set TMPDIR to a folder with room for all jobs, and run this again",
+        do="set TMPDIR to a directory with enough space for all jobs, and try again",
     )

@@ -209,9 +209,11 @@ def _pair(
         sources = live.sources(server, masters)
         raise ArchiveError(
             "archive.not_ours",
-            f"the exports at {store} are of another server or database",
-            why=f"the last one is of {units.listed(previous.sources, 3)}, and this is {sources[0]}",
-            do="name an empty folder or prefix; if this server has replaced that one, add --adopt",
+            f"the backup at {store} belongs to another server or database",
+            why=f"the last export came from {units.listed(previous.sources, 3)}, but this is "
+            f"{sources[0]}",
+            do="use an empty directory or bucket prefix. If this server has replaced the old "
+            "one, add --adopt",
         )
     return paired
 
@@ -249,7 +251,7 @@ def _export(
     raise TargetError(
         "target.refused",
         f"the queues of {name} changed during each of {ATTEMPTS} attempts to export them",
-        why=f"{min(map(str, deleted))} was deleted or created meanwhile",
+        why=f"{min(map(str, deleted))} was deleted or created during the export",
         do="run the command again",
     )
 
@@ -319,7 +321,10 @@ def _require_current(link: Link) -> None:
     info = client.info(link, "replication")
     if not isinstance(info, Unseen) and (cause := lost_master(info)):
         raise TargetError(
-            "target.replica", "an export would hold old data", why=cause, do="name the master"
+            "target.replica",
+            "the export would contain stale data",
+            why=cause,
+            do="pass the address of the master",
         )
 
 

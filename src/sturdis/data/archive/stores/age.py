@@ -118,7 +118,7 @@ class _Pipe:
                 self._input.put(b"")
                 thread.join()
         if not self._is_complete:  # half an object must never be stored as a whole one
-            raise self._error or RuntimeError("pyrage has failed")
+            raise self._error or RuntimeError("pyrage failed")
 
     def _run(self) -> None:
         try:

@@ -94,7 +94,9 @@ def _region(
     given = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
     region = given or profile.get("region", "")
     if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
-        raise SettingsError(f"{region!r} is not a region", "set AWS_REGION, as in eu-west-1")
+        raise SettingsError(
+            f"{region!r} is not a valid region", "set AWS_REGION to a region such as eu-west-1"
+        )
     if not region and not has_endpoint:  # it becomes part of Amazon's host name
         check_variables(environ, "AWS_REGION", "AWS_DEFAULT_REGION")
     is_read = environ.get("AWS_REGION", given) == region
@@ -111,7 +113,7 @@ def _read_profile(environ: Mapping[str, str], name: str | None) -> dict[str, str
         secrets.get(wanted),
     )
     if name and all(section is None for section in sections):
-        raise SettingsError(f"there is no AWS profile {name}")
+        raise SettingsError(f"the AWS profile {name} does not exist")
     profile = {key: value for section in sections for key, value in (section or {}).items()}
     services = config.get(f"services {profile.get('services')}", {})
     return profile | ({"s3": services["s3"]} if "s3" in services else {})
@@ -141,16 +143,18 @@ def _read_ca(path: str | None) -> bytes | None:
     try:
         content = Path(path).expanduser().read_bytes()
     except OSError as error:
-        raise SettingsError(f"the CA bundle {path} cannot be read: {error.strerror}") from error
+        raise SettingsError(f"cannot read the CA bundle {path}: {error.strerror}") from error
     if b"-----BEGIN CERTIFICATE-----" not in content:
-        raise SettingsError(f"the CA bundle {path} holds no PEM certificate")
+        raise SettingsError(f"the CA bundle {path} contains no PEM certificate")
     return content
 
 
 def _provider(name: str, profile: Mapping[str, str]) -> "Callable[[], S3Credential] | None":
     if profile.keys() & {"role_arn", "sso_session", "sso_start_url", "login_session"}:
         if shutil.which("aws") is None:
-            raise SettingsError(f"the profile {name} uses a role or a login, which needs `aws`")
+            raise SettingsError(
+                f"the profile {name} uses a role or a login, which requires the `aws` CLI"
+            )
         export = ("aws", "configure", "export-credentials", "--format", "process")
         return partial(_run_process, name, (*export, "--profile", name))
     if "aws_access_key_id" in profile:
@@ -192,5 +196,8 @@ def _run_process(name: str, command: Sequence[str]) -> "S3Credential":
         )  # fmt: skip
         return msgspec.json.decode(done.stdout, type=_Credentials).for_obstore()
     except (OSError, IndexError, subprocess.SubprocessError, msgspec.MsgspecError):
-        why = f"the program of the profile {name} gave no credentials; its login may have expired"
+        why = (
+            f"the credential program for the profile {name} returned no credentials. Its login "
+            "may have expired"
+        )
         raise SettingsError(why) from None

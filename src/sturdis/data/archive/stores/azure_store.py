@@ -76,11 +76,14 @@ def settings(environ: Mapping[str, str]) -> dict[str, str]:
         if named := re.match(r"https://(\w+)\.blob\.", config["endpoint"]):
             config.setdefault("account_name", named[1])
     if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):
-        raise SettingsError("the storage account is not named, in lower-case letters and digits")
+        raise SettingsError(
+            "the storage account name is missing, or has characters other than lowercase letters "
+            "and digits"
+        )
     if "endpoint" not in config and (suffix := fields.get("endpointsuffix")):
         config["endpoint"] = check_endpoint("EndpointSuffix", f"https://{account}.blob.{suffix}")
     try:
         base64.b64decode(config.get("account_key", ""), validate=True)
     except ValueError:
-        raise SettingsError("the account key is not complete, or not Base64") from None
+        raise SettingsError("the account key is incomplete or not valid Base64") from None
     return config

@@ -28,10 +28,10 @@ def check_variables(environ: Mapping[str, str], *names: str) -> None:
     """
     for name in names:
         if environ.get(name) == "":
-            raise SettingsError(f"{name} is set, but empty", f"give {name} a value, or unset it")
+            raise SettingsError(f"{name} is set but empty", f"give {name} a value, or unset it")
         if not environ.get(name, "").isprintable():
             raise SettingsError(
-                f"{name} holds a line break or another control character",
+                f"{name} contains a line break or another control character",
                 f"set {name} again; a file with Windows line endings or `echo | base64` adds one",
             )
 

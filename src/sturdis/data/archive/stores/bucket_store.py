@@ -161,7 +161,9 @@ class BucketStore(ABC):
                         options: GetOptions = {"range": {"offset": done}}
                         result = obstore.get(self._bucket, name, options=options)
                         if (result.meta["size"], result.meta["e_tag"]) != (size, version):
-                            raise store.unavailable(str(self), f"{name} changed while it was read")
+                            raise store.unavailable(
+                                str(self), f"{name} changed while it was being read"
+                            )
                     for chunk in result.stream(CHUNK):
                         done += len(chunk)
                         yield bytes(chunk)
@@ -201,8 +203,8 @@ class BucketStore(ABC):
             try:
                 self._retry(lambda: obstore.delete(self._bucket, name))
             except exceptions.PermissionDeniedError as error:
-                why = "the credentials may not delete objects"
-                do = f"allow {self.provider.right_to_delete}, or prune with other credentials"
+                why = "the credentials do not have permission to delete objects"
+                do = f"grant {self.provider.right_to_delete}, or prune with other credentials"
                 raise store.unavailable(self._address, why, do) from error
 
     def _client(self, timeout: float, retry_seconds: float = RETRY_SECONDS) -> Bucket:
@@ -275,7 +277,10 @@ class BucketStore(ABC):
             raise self._failure(error) from error
 
     def _refusal(self, why: str) -> ArchiveError:
-        do = f"check {self.provider.credentials}, and that they may read, write and list there"
+        do = (
+            f"check {self.provider.credentials}, and that they have read, write and list "
+            "permissions"
+        )
         return store.unavailable(self._address, why, do)
 
     def _failure(self, error: Exception) -> ArchiveError:
@@ -283,9 +288,11 @@ class BucketStore(ABC):
             return self._refusal(f"{self._why_refused()} ({_summary(str(error))})")
         if "InvalidCertificate" in str(error):
             variable = self.provider.private_ca
-            do = f"check the endpoint's name; for a private CA set {variable} to its PEM file"
-            return store.unavailable(self._address, "its TLS certificate is not trusted", do)
-        silent = "it did not answer in time: " if _timed_out(error) else ""
+            do = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
+            return store.unavailable(
+                self._address, "the endpoint's TLS certificate is not trusted", do
+            )
+        silent = "the request timed out: " if _timed_out(error) else ""
         return store.unavailable(self._address, silent + _summary(str(error)))
 
     def _not_found(self, name: str, message: str) -> ArchiveError:

@@ -103,7 +103,7 @@ class EncryptedStore:
             self._read_marker()
             period = key_periods.period_of(name, self._periods or ())
             if period is not None and period.opens_with(self._keys.secrets):
-                raise layout.damaged(name, "its key does not open its header") from error
+                raise layout.damaged(name, "its header cannot be decrypted with its key") from error
             raise key_periods.wrong_key(name, period, self._keys.secrets) from error
 
     def exists(self, name: str) -> bool:
@@ -147,9 +147,9 @@ class EncryptedStore:
         periods = key_periods.of_marker(name, marker)
         for period in periods:
             if not (period.recipients and all(map(age.is_public_key, period.recipients))):
-                raise layout.damaged(name, "it names an invalid public key")
+                raise layout.damaged(name, "it lists an invalid public key")
         if periods and not any(candidate.opens_with(self._keys.secrets) for candidate in periods):
-            raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
+            raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
         if not self._is_archiver:
             self._periods = periods
 
@@ -248,7 +248,7 @@ class EncryptedStore:
     def require_current_key(self) -> None:
         """Refuse to write with only earlier keys."""
         if (periods := self.periods()) and not periods[-1].opens_with(self._keys.secrets):
-            raise key_periods.wrong_key(f"the archive at {self}", periods[-1], self._keys.secrets)
+            raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
 
     def _read_marker(self) -> None:
         name = next((marker for marker in MARKERS if stores.exists(self._plain, marker)), None)

@@ -37,7 +37,7 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
     if (keyed := _with_keys(store)) is not None:
         keyed.require_key(name, marker)
     elif periods := key_periods.of_marker(name, marker):
-        raise key_periods.no_key(f"the archive at {store}", periods[-1])
+        raise key_periods.no_key(f"the backup at {store}", periods[-1])
 
 
 def require_key_early(store: Store) -> None:
@@ -149,8 +149,8 @@ def searching(rest: Unopened | None) -> Iterator[None]:
         yield
     except ArchiveError as error:
         if rest and error.code == "archive.moment":
-            error.why = f"in the part that was opened, {error.why}\n{rest}"
-            error.do = f"{error.do}\nor {key_periods.ADD_KEY}"
+            error.why = f"in the part that could be decrypted, {error.why}\n{rest}"
+            error.do = f"{error.do}\nAlternatively, {key_periods.ADD_KEY}"
         raise
 
 

@@ -104,7 +104,7 @@ class FolderStore:
     def _require_root(self) -> None:
         # Never recreate a root that has vanished: its disk may have been unmounted.
         if self._has_existed and not self._root.is_dir():
-            raise store.unavailable(str(self), f"{self._root} is gone")
+            raise store.unavailable(str(self), f"{self._root} no longer exists")
 
     @contextlib.contextmanager
     def _request(self, action: str, name: str) -> Iterator[None]:

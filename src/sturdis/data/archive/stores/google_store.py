@@ -61,12 +61,17 @@ def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
     for source, credentials_type in _credentials_types(environ):
         if feature := _UNSUPPORTED_CREDENTIALS.get(credentials_type):
             return SettingsError(
-                f"{source} has credentials of the type {credentials_type} ({feature}), "
-                "which Sturdis does not support",
-                "set GOOGLE_APPLICATION_CREDENTIALS to the key file of a service account\n"
-                "or, on Google Cloud, remove these credentials to use the attached service account",
+                (
+                    f"{source} contains credentials of type {credentials_type} ({feature}), which "
+                    "Sturdis does not support"
+                ),
+                (
+                    "set GOOGLE_APPLICATION_CREDENTIALS to a service account's key file.\n"
+                    "On Google Cloud, you can instead remove these credentials to use the attached "
+                    "service account"
+                ),
             )
-    return SettingsError("the key of the service account cannot be read")
+    return SettingsError("cannot read the service account's key")
 
 
 def _credentials_types(environ: Mapping[str, str]) -> Iterator[tuple[str, str]]:
@@ -107,6 +112,9 @@ class GoogleStore(_Untried):
         if self._is_tried:
             return
         if breach := contract.breach(_Untried(self._name, self._prefix, silence=self._silence)):
-            do = "use the bucket as s3://, with an HMAC key and AWS_ENDPOINT_URL, or another store"
-            raise store.unavailable(str(self), f"in a trial, {breach}", do)
+            do = (
+                "access the bucket as s3:// with an HMAC key and AWS_ENDPOINT_URL, or use "
+                "another backup location"
+            )
+            raise store.unavailable(str(self), f"in a test, {breach}", do)
         self._is_tried = True

@@ -27,8 +27,8 @@ After a key rotation, the new key alone must be enough for the points of its own
 """
 
 ADD_KEY = (
-    "add that key with another --key-file, or to the key file; `age-keygen -y FILE` prints whose "
-    "key a file is"
+    "pass that key with another --key-file, or add it to the key file. To print the public key "
+    "of a key file, run `age-keygen -y FILE`"
 )
 
 _TIME = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
@@ -106,22 +106,26 @@ def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
 
 def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:
     """Return the error that a store or an object is encrypted, and no key was given."""
-    needed = f"the key of {_either(period)}" if period else "a key"
+    needed = f"the key for {_either(period)}" if period else "a key"
     return ArchiveError(
         "archive.key",
         f"{what} is encrypted, and no key was given",
-        why=f"it needs {needed}, from --key-file, {KEY_FILE_VARIABLE} or {KEY_VARIABLE}",
-        do="add --key-file FILE; in a spec, set archive.keySecret",
+        why=f"it needs {needed} from --key-file, {KEY_FILE_VARIABLE} or {KEY_VARIABLE}",
+        do="add --key-file FILE. For a deployment, set archive.keySecret in sturdis.yaml",
     )
 
 
 def wrong_key(what: str, period: KeyPeriod | None, given: Collection[str]) -> ArchiveError:
     """Return the error that a store or an object is encrypted for other keys than `given`."""
-    needed = f"it needs the key of {_either(period)}" if period else "it has other recipients"
+    needed = (
+        f"it needs the key for {_either(period)}"
+        if period
+        else "it is encrypted for other recipients"
+    )
     return ArchiveError(
         "archive.key",
-        f"{what} is encrypted for another key",
-        why=f"{needed}; given was the key of {units.listed(sorted(given), 3)}",
+        f"{what} is encrypted with a different key",
+        why=f"{needed}, but you passed the key for {units.listed(sorted(given), 3)}",
         do=ADD_KEY,
     )
 
@@ -135,12 +139,15 @@ def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
     """Return the error that a marker names recipients for which this process will not encrypt."""
     return ArchiveError(
         "archive.key",
-        f"the archive at {store} names a recipient that was not given",
-        why=f"it names {', '.join(sorted(unknown))}. Whoever can write to the store can add one, "
-        "and leaving out a key in a safe would make that key useless",
-        do=f"only if you know that key as yours, add {options({*unknown, *keys.recipients})} (in a "
-        "spec: archive.recipients). If it is to open nothing that is stored from now on, add a new "
-        "key (age-keygen >> KEY_FILE) and restart the archiver",
+        f"the backup at {store} lists a recipient that you did not pass",
+        why=f"it lists {', '.join(sorted(unknown))}. Anyone with write access to the backup could "
+        "have added that recipient. But if it is your recovery key, dropping it would make "
+        "that key useless",
+        do="only if you know that this key is yours, add "
+        f"{options({*unknown, *keys.recipients})} (or set archive.recipients in "
+        "sturdis.yaml).\n"
+        "To keep that key from decrypting any new data, add a new key with `age-keygen >> "
+        "KEY_FILE` and restart the backup process",
     )
 
 

@@ -12,7 +12,7 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-FORMS = "a folder (./PATH or file:///PATH), or BUCKET/PREFIX after s3://, az:// or gs://"
+FORMS = "a directory (./PATH or file:///PATH), or a bucket (s3://, az:// or gs://BUCKET/PREFIX)"
 """The forms of a store's address, for help."""
 
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
@@ -46,17 +46,22 @@ def _open_plain(address: str) -> Store:
         parts = urlsplit(address)
         place = unquote(parts.path)
     except ValueError as error:
-        raise _refusal("it is not a URL") from error
+        raise _refusal("it is not a valid URL") from error
     if parts.username or parts.password:
-        raise _refusal("it holds a password; credentials go into variables, as AWS_ACCESS_KEY_ID")
+        raise _refusal(
+            "the URL contains a password. Put credentials in environment variables, such as "
+            "AWS_ACCESS_KEY_ID"
+        )
     if parts.query or parts.fragment:
-        raise _refusal("nothing may follow the path; write ? as %3F, and # as %23")
+        raise _refusal(
+            "the URL cannot have a query or a fragment. In a path, write ? as %3F and # as %23"
+        )
     is_here = parts.scheme == "file" and parts.netloc in ("", "localhost")
     if is_here and place.startswith("/"):
         return _open_folder(place)
     if is_bucket(address) and parts.hostname:
         return _open_bucket(parts.scheme, parts.netloc, place.strip("/"))
-    raise _refusal("it is neither a path nor the address of a bucket")
+    raise _refusal("it is neither a path nor a bucket URL")
 
 
 def is_bucket(address: str) -> bool:
@@ -66,7 +71,10 @@ def is_bucket(address: str) -> bool:
 
 def _open_bucket(scheme: str, bucket: str, prefix: str) -> Store:
     if not re.fullmatch(r"[\w.-]+", bucket, re.ASCII):
-        raise _refusal("a bucket's name has only letters, digits, dots and hyphens, and no port")
+        raise _refusal(
+            "a bucket name can contain only letters, digits, dots and hyphens, and cannot have a "
+            "port"
+        )
     if scheme == "az":
         from sturdis.data.archive.stores.azure_store import AzureStore
 
@@ -84,9 +92,9 @@ def _open_folder(path: str) -> Store:
     from sturdis.data.archive.stores.folder_store import FolderStore
 
     if not path.strip("/"):
-        raise _refusal("it is the root folder")
+        raise _refusal("the root directory cannot be used")
     return FolderStore(path)
 
 
 def _refusal(why: str) -> UsageError:
-    return UsageError("usage.store", "the store is not a valid address", why=why, do=f"use {FORMS}")
+    return UsageError("usage.store", "the backup location is not valid", why=why, do=f"use {FORMS}")

@@ -123,7 +123,7 @@ class S3Store(BucketStore):
             why = f"the bucket is in the region {region}, but the request was for {configured}"
             do = f"set AWS_REGION={region}, then try again"
         else:
-            why = f"S3 says that the bucket is not at this endpoint in the region {configured}"
+            why = f"S3 reports that the bucket is not at this endpoint in the region {configured}"
             do = "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
         return store.unavailable(self._address, why, do)
 

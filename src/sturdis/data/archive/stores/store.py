@@ -84,7 +84,7 @@ def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
     """Return the error that a store does not answer, or refuses."""
     return ArchiveError(
         "archive.store",
-        f"the archive at {address} cannot be used",
+        f"cannot access the backup at {address}",
         why=why,
         do=do or "check that it exists and is writable, then try again",
     )
@@ -95,6 +95,6 @@ def lacking(address: str, name: str) -> ArchiveError:
     return ArchiveError(
         "archive.damaged",
         f"{name} is missing",
-        why=f"{address} has no such object any more",
-        do=f"{sturdis()} archive verify STORE    shows what can still be restored",
+        why=f"the file no longer exists at {address}",
+        do=f"check what can still be restored:\n  {sturdis()} archive verify STORE",
     ).about(name)

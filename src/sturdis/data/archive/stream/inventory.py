@@ -57,7 +57,10 @@ def describe(store: Store, chain: Chain) -> ArchivedChain:
     first = chain.snapshots[0] if chain.snapshots else Place(1, 0, chain.begun_ms)
     begin = layout.position(chain.history, first.offset)
     if not chain.snapshots:
-        why = "its snapshot is not complete: it is being stored, or the archiver was stopped"
+        why = (
+            "its snapshot is incomplete, because it is still being saved or the backup process "
+            "was stopped"
+        )
         begun = chain.begun_ms
         return ArchivedChain(
             chain.name, begun, begun, (begin, begin), chain.history, "", 0, 0, size, (why,)

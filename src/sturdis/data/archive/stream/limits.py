@@ -38,21 +38,21 @@ def how_to_get(archived: str) -> str:
     """Return advice on installing a server that can restore the archived release in full."""
     release = servers.parse_release(archived)
     if release is None:
-        return "add --server PATH, with the release that was archived"
+        return "add --server PATH with a binary of the version that was backed up"
     line = "{}.{}".format(*release.version)
     is_packaged = release.product == "redis" and release.version[:2] in _PACKAGED
     program, folder = f"{release.product}-server", f"./{release.product}-{line}"
     package = f"{program}={line}" if is_packaged else f"'{program}>={line}'"
     return (
-        f"`micromamba create --yes --prefix {folder} --channel conda-forge {package}`, then add "
-        f"--server {folder}/bin/{program}; for data of modules, name a script that starts it "
-        "with them"
+        f"install it with `micromamba create --yes --prefix {folder} --channel conda-forge "
+        f"{package}`, then add --server {folder}/bin/{program}. If the data needs modules, pass a "
+        "script that starts the server with them"
     )
 
 
 def no_reader(archived: str, why: str) -> DataError:
     """Return the error that no server here loads an archive at all."""
-    what = f"no server here can load this archive of {archived or 'an unknown release'}"
+    what = f"no server on this machine can load this backup of {archived or 'an unknown version'}"
     return DataError("data.newer_server", what, why=why, do=how_to_get(archived))
 
 
@@ -60,8 +60,8 @@ def only_queues(archived: str, left_out: Sequence[str]) -> DataError:
     """Return the error that the embedded server cannot hold some keys of an archive."""
     return DataError(
         "data.newer_server",
-        f"only the queues of this archive of {archived} can be restored on this machine",
-        why=f"no server here can hold {units.listed(left_out, SHOWN_KEYS)}",
+        f"only the queues in this backup of {archived} can be restored on this machine",
+        why=f"no server on this machine can store {units.listed(left_out, SHOWN_KEYS)}",
         do=how_to_get(archived),
     )
 

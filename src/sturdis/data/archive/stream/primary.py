@@ -42,7 +42,8 @@ RDB_HEAD = 1024
 """Bytes at the start of a snapshot that hold its auxiliary fields."""
 
 USE_EXPORTS = (
-    f"{sturdis()} archive run --exports TARGET STORE    stores periodic exports of the queues"
+    "use export mode, which backs up the queues without replication:\n"
+    f"  {sturdis()} archive run --exports TARGET STORE"
 )
 """Advice for a server that cannot be archived through replication."""
 
@@ -154,15 +155,15 @@ class Primary(AbstractContextManager["Primary"]):
         """
         if servers.is_dragonfly(self.info):  # first: it may pose as a Redis Cluster
             headline, why = (
-                f"{self._address} is a Dragonfly",
-                "it has no PSYNC, so it cannot be followed",
+                f"{self._address} is a Dragonfly server",
+                "Dragonfly does not support PSYNC, so Sturdis cannot replicate from it",
             )
             raise ArchiveError("archive.refused", headline, why=why, do=USE_EXPORTS)
         if self.info.get("cluster_enabled") == "1":
             raise ArchiveError(
                 "archive.refused",
                 f"{self._address} is a node of a Redis Cluster",
-                why="its replication stream holds only a part of the keys",
+                why="its replication stream contains only some of the keys",
                 do=USE_EXPORTS,
             )
         self._ask(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
@@ -180,19 +181,19 @@ class Primary(AbstractContextManager["Primary"]):
         if reply.startswith((b"-NOMASTERLINK", b"-LOADING", b"-MASTERDOWN")):
             raise TargetError(
                 "target.refused",
-                f"{self._address} cannot be followed yet",
+                f"{self._address} is not ready for replication yet",
                 why=lost_master(self.info) or reply[1:].decode(errors="replace"),
-                do="wait until it has its data",
+                do="wait until the server has loaded its data",
             )
         raise self._refused(reply)
 
     def _refused(self, reply: bytes) -> ArchiveError:
         return ArchiveError(
             "archive.refused",
-            f"{self._address} does not allow a replica",
+            f"{self._address} does not allow replication",
             why=reply[1:].decode(errors="replace"),
-            do="name a user who may PSYNC, REPLCONF, PING and INFO; for a managed server: "
-            + USE_EXPORTS,
+            do="connect as a user with permission for PSYNC, REPLCONF, PING and INFO.\n"
+            "On a managed server, " + USE_EXPORTS,
         )
 
     def snapshot(self) -> Iterator[bytes]:
@@ -252,7 +253,7 @@ class Primary(AbstractContextManager["Primary"]):
         except OSError as error:
             raise self._lost(error.strerror or str(error)) from error
         if not received:
-            raise self._lost("the server closed it")
+            raise self._lost("the server closed the connection")
         return received
 
     def require_alive(self, received: int, silence: float) -> None:

@@ -90,8 +90,10 @@ class Chooser:
         if isinstance(wanted, plan.AtOffset) and not wanted.history:
             wanted = plan.number_as_point(wanted.offset, is_held=False, times_ms=range(0))
         if isinstance(wanted, plan.AtOffset | plan.UpTo):
-            why = "they are not taken by replication"
-            raise _not_in_store(self._store, "exports have no positions", why)
+            why = "only backups in replication mode record positions"
+            raise _not_in_store(
+                self._store, "a backup in export mode cannot be restored to a position", why
+            )
         if isinstance(wanted, plan.AtTime):
             return _choice(self._after(wanted.time_ms, only=only), wanted.time_ms)
         kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
@@ -124,7 +126,7 @@ class Chooser:
         )  # fmt: skip
         if base_ms is None and not later.chosen:
             what = f"no export was complete at {shown_time(time_ms)}"
-            why = f"the oldest began at {shown_time(self.listing.times[0])}"
+            why = f"the oldest export started at {shown_time(self.listing.times[0])}"
             raise _not_in_store(self._store, what, why)
         if only:
             return selection.only_first(later, self._candidates(None, is_searching=False))
@@ -139,7 +141,7 @@ class Chooser:
             candidates = self._candidates(None)
         if selected := selection.single(candidates, kind, names_queues=bool(self._names)):
             return selected
-        what = f"no {kind or 'accident'} was found, so nothing was restored"
+        what = f"no {kind or 'bulk deletion'} was found, so nothing was restored"
         raise _not_in_store(self._store, what, self._searched())
 
     def _searched(self) -> str:
@@ -166,9 +168,13 @@ class Chooser:
         if pairing.is_ambiguous:
             raise UsageError(
                 "usage",
-                f"the store has several databases, and the target names database {pairing.into_db}",
-                why="none of them has that number, and their queues would be mixed",
-                do="leave the database out of the target, or name a stored one",
+                (
+                    "the backup has several databases, but the address selects database "
+                    f"{pairing.into_db}"
+                ),
+                why="the backup has no database with that number, so queues from different "
+                "databases would be mixed",
+                do="remove the database from the address, or select one that is in the backup",
             )
         return pairing
 
@@ -327,7 +333,9 @@ def require_listing(store: Store) -> Listing:
     """List the store, and raise `archive.moment` if it has no export."""
     listing = storage.listing(store)
     if not listing.times:
-        raise _not_in_store(store, "no export is stored yet", "none has been completed")
+        raise _not_in_store(
+            store, "the backup has no export yet", "the first export has not finished"
+        )
     return listing
 
 
@@ -346,5 +354,5 @@ def stored_queues(store: Store) -> Iterator[set[Queue]]:
 
 def _not_in_store(store: Store, what: str, why: str) -> ArchiveError:
     listing = PLAIN.sturdis("archive", "list", str(store))
-    do = f"name a time with --to; `{listing}` shows the exports"
+    do = f"pass a time with --to. To list the exports, run:\n  {listing}"
     return ArchiveError("archive.moment", what, why=why, do=do)

@@ -162,9 +162,9 @@ def save(source: Path, path: Path) -> None:
         path.touch(0o600, exist_ok=False)
         shutil.copyfile(source, path)
     except OSError as error:
-        what = f"{path} cannot be written"
+        what = f"cannot write {path}"
         why = error.strerror or str(error)
-        do = "name another file with --export FILE"
+        do = "pass another file with --export FILE"
         raise OutputError("output.file", what, why=why, do=do) from error
 
 

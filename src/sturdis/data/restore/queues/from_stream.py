@@ -137,23 +137,24 @@ class StreamSource:
         is_after_end = found.since_ms is not None and found.since_ms > found.end_ms
         if not request.is_current or (is_after_end and not has_server):
             last_ms = found.end_ms
-            why = (
-                f"the archive ends at {times.shown(last_ms)}, and the server may have written since"
-            )
+            why = f"the backup ends at {times.shown(last_ms)}, and the server may have newer writes"
         elif found.gaps:
             last_ms, until = found.gaps[0].since_ms, times.shown(found.gaps[0].until_ms)
-            why = f"nothing was archived between {times.shown(last_ms)} and {until}"
+            why = f"nothing was backed up between {times.shown(last_ms)} and {until}"
         else:
             return
         last = PLAIN.sturdis("restore", request.store, "--to", shown_time(last_ms), "--into", "DIR")
-        do = f"{last}    gives the jobs as they were before that; some may have run since"
+        do = (
+            "restore the jobs as they were before that time. Some of them may have run since:\n"
+            f"  {last}"
+        )
         raise ArchiveError(
             "archive.behind",
             what,
             why=why,
             do=do
             if has_server or found.gaps
-            else "add --into redis://HOST:PORT, to compare with it",
+            else "add --into redis://HOST:PORT to compare the backup with the server",
         )
 
     def heading(self, found: Found) -> Iterator[str]:

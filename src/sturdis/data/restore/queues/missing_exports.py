@@ -34,8 +34,15 @@ def search(
     problems = status.problems[len(status.faults) :]
     if server is None:
         if path:
-            why = "only the server shows which jobs of a store of exports are back"
-            raise UsageError("usage", "--export needs the server", why=why, do="name it too")
+            why = (
+                "in export mode, Sturdis must ask the server which jobs have been restored already"
+            )
+            raise UsageError(
+                "usage",
+                "--export requires the server's address",
+                why=why,
+                do="add the address to the command",
+            )
         parts = [Part(storage.record_of(store, loss), ()) for loss in losses]
         return Report(*_listed(store, losses, parts, None), problems=problems)
     with (

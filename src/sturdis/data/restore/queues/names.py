@@ -45,18 +45,22 @@ def _single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
     if len(matches) > 1:
         raise UsageError(
             "usage",
-            f"the store has several queues named {shown}, so nothing was restored",
-            why=f"it has {units.listed([*map(str, matches)], SHOWN)}",
-            do=f"name one with its prefix: --queue {matches[0]}",
+            f"the backup has several queues named {shown}, so nothing was restored",
+            why=f"it contains {units.listed([*map(str, matches)], SHOWN)}",
+            do=f"include the prefix, as in --queue {matches[0]}",
         )
     if not matches:
         nearest = suggest.nearest(named(name), seen)
         stored = units.listed(sorted(queue.short for queue in seen), SHOWN)
         raise ArchiveError(
             "archive.moment",
-            f"the store has no queue {shown} since its oldest point, {times.shown(start_ms)},"
-            " so nothing was restored",
-            why=f"it has {stored or 'no queues'}",
-            do=suggest.question(nearest) if nearest else "name one of those, or --all-queues",
+            (
+                f"the backup has no queue {shown} since its oldest restore point "
+                f"({times.shown(start_ms)}), so nothing was restored"
+            ),
+            why=f"it contains {stored or 'no queues'}",
+            do=suggest.question(nearest)
+            if nearest
+            else "pass one of those queues, or --all-queues",
         )
     return matches[0]

@@ -40,8 +40,13 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
     likeliest = [number for number in numbers if losses[number - 1].is_certain] or numbers
     # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
-        what, why = "the latest point is empty", "a restore of it would bring back nothing"
-        obstacle = UsageError("usage.not_agreed", what, why=why, do="name a point with --to")
+        what, why = (
+            "the latest restore point is empty",
+            "restoring it would not bring back any data",
+        )
+        obstacle = UsageError(
+            "usage.not_agreed", what, why=why, do="choose an earlier point with --to"
+        )
     refusal = obstacle and _refusal(obstacle, status, has_losses=bool(losses))
     return Offer(losses, status.quiet[:-SHOWN_QUIET], max(likeliest, default=0), refusal)
 
@@ -53,12 +58,15 @@ def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> Stu
     has_only_queues = obstacle.code == "archive.foreign"
     if has_losses:
         why = "no loss was chosen" if has_only_queues else f"no loss was chosen, and {what}: {why}"
-        do = "type the command of a loss; in a terminal and without --yes, you are asked which"
+        do = (
+            "run the command that is listed for a loss. To choose interactively, run this "
+            "command in a terminal without --yes"
+        )
         return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=do)
     if has_only_queues:
-        what, why = "nothing was restored", "the backup holds no lost jobs"
-        do = "the removal of single or completed jobs is no loss"
+        what, why = "nothing was restored", "the backup contains no lost jobs"
+        do = "note that removing individual or completed jobs does not count as a loss"
     advice = status.advice
     search = restore_command(advice.store, (), (advice.target, *advice.options), ("TIME",))
-    do = f"{do}\nto put back all that was deleted after a time:\n{search}"
+    do = f"{do}\nTo restore everything that was deleted after a given time, run:\n  {search}"
     return type(obstacle)(obstacle.code, what, why=why, do=do)

@@ -41,7 +41,9 @@ def plan(
         )
     major = options.release or live_major or outcome.major
     if not major and has_priorities:
-        raise releases.unknown_release(queue, "each keeps the order of priorities elsewhere")
+        raise releases.unknown_release(
+            queue, "each version stores the order of prioritized jobs differently"
+        )
     outcome.pause_as = major or PAUSE_WITH_LIST
 
 

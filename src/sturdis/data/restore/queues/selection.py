@@ -172,10 +172,10 @@ def _with_doubtful(chosen: Candidate, nearby: Sequence[Candidate]) -> list[Candi
 def _several_fit(candidates: Sequence[Candidate]) -> ArchiveError:
     newest_first = sorted(candidates, key=lambda accident: -accident.time_ms)
     points = [*dict.fromkeys(shown_time(accident.time_ms) for accident in newest_first)]
-    options = "".join(f"\n--to {point} --only" for point in points[:SHOWN])
+    options = "".join(f"\n  --to {point} --only" for point in points[:SHOWN])
     return ArchiveError(
         "archive.moment",
-        "several accidents fit, so nothing was restored",
-        why=f"they are: {units.listed([*map(str, newest_first)], SHOWN)}",
-        do=f"run the command again with one of these, in place of any other --to:{options}",
+        "several bulk deletions match, so nothing was restored",
+        why=f"the matches are {units.listed([*map(str, newest_first)], SHOWN)}",
+        do=f"run the command again, and replace any --to option with one of these:{options}",
     )

@@ -370,9 +370,11 @@ def _found(named: NamedNode, commands: Commands) -> Manifest:
     close = difflib.get_close_matches(named.name, named.names, 1)
     raise ClusterError(
         "cluster.node",
-        f"the cluster has no node {named.name}",
-        why=f"its nodes are {', '.join(named.names)}" if named.names else "it has no nodes at all",
-        do=f"did you mean {close[0]}?" if close else f"{listing}    lists them",
+        f"the cluster has no node named {named.name}",
+        why=f"its nodes are {', '.join(named.names)}"
+        if named.names
+        else "the cluster has no nodes",
+        do=f"did you mean {close[0]}?" if close else f"list the nodes:\n  {listing}",
     )
 
 
@@ -381,20 +383,22 @@ def _refuse_running(
 ) -> None:
     condition, why = readiness(node), ""
     if is_ready(node):
-        why = f"it reports that it is Ready, last at {condition.get('lastHeartbeatTime')}"
+        why = f"the node is Ready, and last reported at {condition.get('lastHeartbeatTime')}"
     elif not is_silent(node):
         why = f"its kubelet reports {condition.get('reason')}: {condition.get('message')}"
     elif is_here and deployment.answers is True:
-        why = f"pod {_pod_name(deployment)} on it answers through the API server"
+        why = f"pod {_pod_name(deployment)} on that node still responds through the API server"
     if why:
         commands = deployment.commands
         drain = commands.kubectl("drain", name, namespace="")
         raise ClusterError(
             "cluster.node",
-            f"node {name} is not off",
-            why=f"{why}; nothing was changed",
-            do=f"{commands.sturdis('doctor')}    shows what is wrong; {drain}    moves the pods "
-            "off a running node",
+            f"node {name} is not powered off",
+            why=f"{why}. Nothing was changed",
+            do="find out what is wrong:\n"
+            f"  {commands.sturdis('doctor')}\n"
+            "To move the pods off a running node instead, run:\n"
+            f"  {drain}",
         )
 
 
@@ -412,10 +416,12 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
     raise ClusterError(
         "cluster.node",
-        f"nothing of this deployment is on node {name}",
-        why=f"pod {_pod_name(deployment)} is on {where}; nothing was changed",
-        do=f"{deployment.commands.sturdis('doctor')}    shows what is wrong; to set the taint for "
-        f"other deployments: {taint}",
+        f"this deployment has no pod on node {name}",
+        why=f"pod {_pod_name(deployment)} is on {where}. Nothing was changed",
+        do="find out what is wrong:\n"
+        f"  {deployment.commands.sturdis('doctor')}\n"
+        "To set the taint for other deployments, run:\n"
+        f"  {taint}",
     )
 
 
@@ -440,10 +446,11 @@ def returned(named: NamedNode, commands: Commands) -> bool:
     condition = readiness(node)
     raise ClusterError(
         "cluster.node",
-        f"node {named.name} is not back",
+        f"node {named.name} is not back online",
         why=f"it has not been Ready since {condition.get('lastTransitionTime')}: "
         f"{condition.get('message')}",
-        do="wait until it is Ready: without the taint, a node that is still cut off keeps its pods",
+        do="wait until the node is Ready. Without the taint, pods stay assigned to a node that "
+        "is still unreachable",
     )
 
 

@@ -64,7 +64,7 @@ def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> Unpacked:
         if re.match(magic, head):
             raise _unreadable(name, f"it is {description}")
     if depth > MAX_NESTING:
-        raise _unreadable(name, "it has too many archives within archives")
+        raise _unreadable(name, "it contains too many nested archives")
     with _reading(name):
         if (decompressed := _decompressed(head, chunks)) is not None:
             yield from unpack(decompressed, name, depth + 1)
@@ -106,7 +106,9 @@ def _zip_members(chunks: Iterator[bytes], name: str, depth: int) -> Unpacked:
         copy.writelines(chunks)
         with zipfile.ZipFile(copy) as archive:
             if {"[Content_Types].xml", "mimetype"} & set(archive.namelist()):
-                raise _unreadable(name, "it is a spreadsheet or a document; save it as CSV or text")
+                raise _unreadable(
+                    name, "it is a spreadsheet or a document. Save it as CSV or plain text"
+                )
             for member in archive.infolist():
                 if member.flag_bits & 1:
                     raise _unreadable(name, "it is encrypted")
@@ -163,7 +165,7 @@ def _reading(name: str) -> Iterator[None]:
 def _unreadable(name: str, why: str) -> UsageError:
     return UsageError(
         "usage",
-        f"{name} cannot be read as a log",
+        f"cannot read {name} as a log",
         why=why,
-        do=f"name a text file, or pipe the log into {sturdis()} doctor --logs -",
+        do=f"pass a text file, or pipe the log into `{sturdis()} doctor --logs -`",
     )

@@ -91,18 +91,19 @@ def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | No
     if others := [neighbour for neighbour in neighbours if neighbour.files != ()]:
         raise DataError(
             "data.locked",
-            f"{others[0].name} runs in the folder of {seen.target}",
-            why="each would replace the other's files",
-            do=f"{commands.sturdis('verify')}    says how to part them",
+            f"{others[0].name} uses the same data directory as {seen.target}",
+            why="the two servers would overwrite each other's files",
+            do="give each server its own directory. For the steps, run:\n"
+            f"  {commands.sturdis('verify')}",
         )
     # The factor 2 leaves room for the writes that arrive during the rewrite.
     need = 2 * seen.data + (seen.old.size if seen.old else 0)
     if seen.free is not None and seen.free < need:
         raise DataError(
             "data.no_room",
-            f"the disk with {seen.place} has no room for an append-only file",
-            why=f"{human_bytes(need)} may be needed, {human_bytes(seen.free)} are free; a server "
-            "refuses writes when its disk is full",
-            do=f"make room, then {again}",
+            f"there is not enough disk space in {seen.place} for an append-only file",
+            why=f"the file may need {human_bytes(need)}, but only {human_bytes(seen.free)} is "
+            "free. Redis refuses writes when its disk is full",
+            do=f"free some disk space, and then run:\n  {again}",
         )
     return SwitchOnPlan(seen, f"{again} --yes")

@@ -81,9 +81,12 @@ def find(folder: Path) -> list[Path]:
     if not (folder / guard.FOLDER).is_dir() or data_folder.is_served(folder):
         raise UsageError(
             "usage",
-            f"{folder} is neither a kept copy nor the data folder of a deployment with sentinels",
-            why=f"a copy holds {guard.FOLDER}/, and no server runs on it",
-            do=f"{sturdis()} doctor    lists the kept copies",
+            (
+                f"{folder} is neither a copy saved during a failover nor the data directory of a "
+                "Sentinel deployment"
+            ),
+            why=f"a saved copy contains {guard.FOLDER}/, and is not in use by a server",
+            do=f"list the saved copies:\n  {sturdis()} doctor",
         )
     return [folder]
 

@@ -121,12 +121,12 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
         rewrite = HealPlan(seen.target, CUT_SHORT, agreed, is_refusing=False)
         return rewrite if seen.is_cut_short else None
     if seen.state is WriteState.OTHER or not seen.is_on:
-        why = seen.reply if seen.is_on else f"{seen.reply}; its append-only file is off"
+        why = seen.reply if seen.is_on else f"{seen.reply}. Its append-only file is off"
         raise TargetError(
             "target.not_healed",
             f"{seen.target} refuses writes, but not because of its append-only file",
             why=why,
-            do=f"{commands.sturdis('doctor')}    shows what is wrong; nothing was changed",
+            do=f"find out what is wrong (nothing was changed):\n  {commands.sturdis('doctor')}",
         )
     return HealPlan(seen.target, seen.reply, agreed)
 
@@ -146,10 +146,11 @@ def still_failing(seen: RefusedWrites, why: str, commands: Commands) -> TargetEr
     writes = "writes are accepted" if seen.state is WriteState.TAKES else "writes are still refused"
     return TargetError(
         "target.not_healed",
-        f"the disk of {seen.target} still fails: its append-only file cannot be written",
-        why=f"{why}; {writes}, the file is on, and the data in memory is intact",
-        do=f"fix the disk: free space, or the I/O errors in the server's log; then {heal}. "
-        "Do not restart the server: acknowledged writes may exist only in its memory",
+        f"{seen.target} still cannot write its append-only file to disk",
+        why=f"{why}. The append-only file is on, the data in memory is intact, and {writes}",
+        do="free some disk space, or fix the I/O errors in the server's log. Then run:\n"
+        f"  {heal}\n"
+        "Do not restart the server, because acknowledged writes may exist only in its memory",
     )
 
 
@@ -158,10 +159,11 @@ def left_off(target: str, why: str, commands: Commands) -> TargetError:
     switch_on = commands.redis("config", "set", "appendonly", "yes")
     return TargetError(
         "target.not_healed",
-        f"the append-only file of {target} is off: it could not be switched on again",
-        why=f"{why}; new writes exist only in memory",
-        do=f"{switch_on}    until it replies OK, and do not restart the server before that; the "
-        "previous file is unchanged",
+        f"the append-only file of {target} is off, and could not be enabled again",
+        why=f"{why}. New writes exist only in memory",
+        do="repeat this command until it replies OK:\n"
+        f"  {switch_on}\n"
+        "Do not restart the server before that. The previous file is unchanged",
     )
 
 

@@ -113,9 +113,9 @@ class _Server:
         if "appendonly" not in config:
             raise TargetError(
                 "target.no_aof",
-                f"{self.target} has no append-only file",
-                why="it knows no such setting, as a Dragonfly",
-                do=f"{self.commands.sturdis('verify')}    says what that costs",
+                f"{self.target} does not support an append-only file",
+                why="the server has no appendonly setting, which is the case with Dragonfly",
+                do=f"check how much data a crash can lose:\n  {self.commands.sturdis('verify')}",
             )
         aof_path = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
         if config["appendonly"] == "yes":  # nothing is replaced, so its folder need not be visible
@@ -141,9 +141,9 @@ class _Server:
         except OSError as error:
             raise DataError(
                 "data.not_readable",
-                f"this user may not look into {aof_path.parent}",
-                why=f"{error.strerror}; what the server replaces there would be lost",
-                do=f"as root or as the server's user: {again}",
+                f"this user does not have permission to read {aof_path.parent}",
+                why=f"{error.strerror}. Any files that the server overwrites there would be lost",
+                do=f"run this command as root or as the server's user:\n  {again}",
             ) from error
         return SwitchOnFacts(
             self.target,
@@ -165,7 +165,7 @@ class _Server:
             if isinstance(reply, ErrorReply):
                 raise self._not_written(reply.text)
             if self._await_save(link).get("rdb_last_bgsave_status") != "ok":
-                raise self._not_written("BGSAVE failed; nothing was changed")
+                raise self._not_written("BGSAVE failed, so nothing was changed")
 
     def _await_save(self, link: Link) -> dict[str, str]:
         busy = {("rdb_bgsave_in_progress", "1"), ("aof_rewrite_in_progress", "1")}
@@ -218,18 +218,20 @@ class _Server:
         again = self.commands.sturdis("doctor", "--append-only")
         return TargetError(
             "target.files_elsewhere",
-            f"{aof_path.parent} of {self.target} cannot be seen from here",
-            why=f"{host.reason}; if {aof_path} is there from another time, the server replaces it",
-            do=f"{self.commands.sturdis('verify')}    prints the steps for a server in a container "
-            f"or elsewhere; or, on the server's machine: {again}",
+            f"cannot access the directory {aof_path.parent} of {self.target} from here",
+            why=f"{host.reason}. If an old {aof_path} exists, the server will overwrite it",
+            do="for a server in a container or on another machine, get the manual steps:\n"
+            f"  {self.commands.sturdis('verify')}\n"
+            "Or run this command on the server's machine:\n"
+            f"  {again}",
         )
 
     def _not_written(self, why: str) -> TargetError:
         return TargetError(
             "target.rewrite_failed",
-            f"{self.target} could not write all its data to the disk",
-            why=f"{why}; its append-only file is as it was before",
-            do="free disk space, or look into the server's log; then "
+            f"{self.target} could not write all its data to disk",
+            why=f"{why}. Its append-only file is unchanged",
+            do="free some disk space, or check the server's log. Then run:\n  "
             + self.commands.sturdis("doctor", "--append-only"),
         )
 
@@ -279,9 +281,9 @@ def _keep(facts: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
         again = commands.sturdis("doctor", "--append-only")
         raise DataError(
             "data.not_writable",
-            f"no copy can be made in {Path(facts.place).parent}",
-            why=f"{error.strerror}; nothing else was changed",
-            do=f"make room there, or run it as the server's user: {again}",
+            f"cannot create a copy in {Path(facts.place).parent}",
+            why=f"{error.strerror}. Nothing else was changed",
+            do=f"free some space there, or run this command as the server's user:\n  {again}",
         ) from error
 
 

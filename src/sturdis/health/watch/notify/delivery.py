@@ -136,7 +136,7 @@ def _apprise_service(url: str, name: str) -> "Apprise":
     url = normalize_discord_url(url)
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
     if not service.add([common_service(url, service.asset) or url]):
-        raise _invalid(name, "it is neither a webhook nor a URL that Apprise understands")
+        raise _invalid(name, "it is neither a webhook URL nor a URL that Apprise supports")
     # By default a long text is sent as it is, and Discord would refuse it in every round.
     service[0].overflow_mode = apprise.OverflowMode.SPLIT
     if type(service[0]).__name__ == "NotifySlack":
@@ -178,7 +178,10 @@ class Webhook:
         except ValueError:
             is_valid = False
         if not (is_valid and parts.hostname and re.fullmatch(r"[!-~]+", url)):
-            raise _invalid(name, "it must be http(s)://HOST[:PORT]/PATH, in ASCII without spaces")
+            raise _invalid(
+                name,
+                "it must have the form http(s)://HOST[:PORT]/PATH, in ASCII and without spaces",
+            )
         self.host = parts.hostname
         login, _at, host_and_port = parts.netloc.rpartition("@")
         self._url = parts._replace(netloc=host_and_port).geturl()
@@ -223,5 +226,5 @@ def _invalid(name: str, why: str) -> UsageError:
         "usage",
         f"{name} is not valid",
         why=why,
-        do=f"see docs/watch.md for examples, and try it with {sturdis()} watch --test",
+        do=f"see docs/watch.md for examples. To test a URL, use `{sturdis()} watch --test`",
     )

@@ -33,9 +33,9 @@ def request(folder: Path, until: float) -> None:
     except OSError as error:
         raise DataError(
             "data.not_writable",
-            f"the silence cannot be recorded in {folder}",
+            f"cannot save the silence in {folder}",
             why=error.strerror or str(error),
-            do="run this as the user of the watcher",
+            do="run this command as the same user as the watcher",
         ) from error
 
 

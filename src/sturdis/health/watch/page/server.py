@@ -69,7 +69,7 @@ def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
     except (socket.gaierror, UnicodeError) as error:
         raise UsageError(
             "usage",
-            f"{host} is not a name or an address of this machine",
+            f"{host} is not a host name or IP address of this machine",
             why=str(error),
             do=f"use --listen 127.0.0.1:{port}",
         ) from error
@@ -77,8 +77,8 @@ def _listen(host: str, port: int, *, has_password: bool) -> socket.socket:
         raise ports.refusal(port, error, option="--listen", address=host) from error
     raise UsageError(
         "usage",
-        f"the page needs a password to listen on {host}",
-        why="other machines could read it",
+        f"the dashboard needs a password to listen on {host}",
+        why="without a password, anyone on the network could read it",
         do=f"set {PASSWORD_VARIABLE}, or use --listen 127.0.0.1:{port}",
     )
 

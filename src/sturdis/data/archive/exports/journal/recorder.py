@@ -214,7 +214,7 @@ class Recorder:
     def require_running(self) -> None:
         """Raise `RuntimeError` if an unexpected error has ended one of the journal's threads."""
         if self.uploader and not (self._thread.is_alive() and self.uploader.is_alive()):
-            raise RuntimeError("the journal has crashed")
+            raise RuntimeError("the change log recorder crashed")
 
     def close(self) -> None:
         """Read and store the last events. Any thread may call this."""

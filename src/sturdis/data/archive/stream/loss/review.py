@@ -215,9 +215,9 @@ def _reading() -> Iterator[None]:
             raise
         raise _UnreadableError(error.what) from error
     except (ValueError, IndexError) as error:
-        raise _UnreadableError(f"the archived keys cannot be read: {error}") from error
+        raise _UnreadableError(f"cannot read the keys in the backup: {error}") from error
     except sqlite3.Error as error:
-        raise _UnreadableError(f"a temporary file cannot be written: {error}") from error
+        raise _UnreadableError(f"cannot write a temporary file: {error}") from error
 
 
 class _Reader:

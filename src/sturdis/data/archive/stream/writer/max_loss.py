@@ -27,24 +27,36 @@ def require_bound(server: Address, max_loss: float) -> None:
     lag = liveness.most_lag(max_loss)
     settings = f"min-replicas-to-write 1 and min-replicas-max-lag {lag}"
     do = (
-        f"set {settings} in its redis.conf and by CONFIG SET; clients are then refused until the "
-        "archiver runs"
+        f"set {settings}, both in redis.conf and with CONFIG SET. The server then refuses writes "
+        "until the backup process is running"
     )
     if info.get("role") == "slave":
-        why, do = "it is a replica, and its master does not see the archiver", "name the master"
+        why, do = (
+            "the server is a replica, and its master cannot see the backup process",
+            "pass the address of the master",
+        )
     elif other_replicas:
-        why = f"{other_replicas} other replicas follow it, and one that answers is enough"
-        do = "leave out --max-loss"
+        why = (
+            f"the server has other replicas ({other_replicas}), and it accepts writes as long as "
+            "any of them responds"
+        )
+        do = "remove --max-loss"
     elif "min_slaves_good_slaves" not in info:
-        why = f"it needs {settings}, and one of them is not set"
+        why = f"--max-loss needs {settings}, but one of them is not set"
     elif not setting[1:]:
-        why = f"it needs {settings}, and CONFIG GET is refused, so the latter is unknown"
-        do = "give the user +config|get, or leave out --max-loss"
+        why = (
+            f"--max-loss needs {settings}, but CONFIG GET is refused, so the second setting is "
+            "unknown"
+        )
+        do = "give the user the +config|get permission, or remove --max-loss"
     elif int(setting[1]) > lag:
-        why = f"its min-replicas-max-lag is {setting[1]}, and {max_loss:g}s need {lag} at most"
+        why = (
+            f"min-replicas-max-lag is {setting[1]}, but a limit of {max_loss:g}s needs {lag} or "
+            "less"
+        )
     else:
         return
-    headline = f"{server} would not refuse writes in time if its archive were behind"
+    headline = f"{server} would not refuse writes in time if its backup fell behind"
     raise UsageError("usage", headline, why=why, do=do)
 
 

@@ -56,8 +56,9 @@ class ReplicaChoice:
         raise TargetError(
             "target.unreachable",
             f"no replica of {master.without_login()} is in sync",
-            why="the archiver follows a replica, so that the master never counts it as one",
-            do=f"{sturdis()} doctor    shows the state of each server",
+            why="the backup process connects to a replica, so that the master never mistakes it "
+            "for one",
+            do=f"check the state of each server:\n  {sturdis()} doctor",
         )
 
 
@@ -101,7 +102,7 @@ def named_master(sentinel: Address) -> Address:
     Raises:
         TargetError: `target.unreachable`: none of them names a master.
     """
-    views, why = [], "none of them watches exactly one master"
+    views, why = [], "no Sentinel monitors exactly one master"
     try:
         resolved = socket.getaddrinfo(sentinel.host, sentinel.port, type=socket.SOCK_STREAM)
     except OSError as error:
@@ -120,9 +121,9 @@ def named_master(sentinel: Address) -> Address:
     if named is None:
         raise TargetError(
             "target.unreachable",
-            f"no sentinel at {sentinel.without_login()} names a master",
+            f"no Sentinel at {sentinel.without_login()} reports a master",
             why=why,
-            do=f"{sturdis()} doctor    shows the state of each sentinel",
+            do=f"check the state of each Sentinel:\n  {sturdis()} doctor",
         )
     return replace(sentinel, host=named[0], port=named[1])
 

@@ -333,7 +333,7 @@ class Session:
             upload.attempt.result()
         except ExistsError as error:
             self.is_overtaken = True
-            why = f"{upload.name} already exists with other content"
+            why = f"{upload.name} already exists with different content"
             raise other_writer(self._archiver.store, why) from error
         except ArchiveError as error:
             if error.code == "archive.damaged":
@@ -398,7 +398,7 @@ def _not_stored(store: Store, upload: _Upload, pending: Pending) -> ArchiveError
     size = pending.end - upload.after.offset + len(upload.content)
     return ArchiveError(
         "archive.store",
-        f"the last {size} bytes are not in the archive",
-        why=f"{store} did not take them within {LAST_ATTEMPT_SECONDS:.0f}s",
-        do=f"keep the server until `{sturdis()} archive run` has caught up",
+        f"the last {size} bytes were not backed up",
+        why=f"{store} did not accept them within {LAST_ATTEMPT_SECONDS:.0f}s",
+        do=f"keep the server running until `{sturdis()} archive run` has caught up",
     )

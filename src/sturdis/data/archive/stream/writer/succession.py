@@ -87,7 +87,7 @@ def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
         - {chain.name}
     )
     if rivals:
-        raise other_writer(store, f"{min(rivals)} was stored meanwhile")
+        raise other_writer(store, f"another process saved {min(rivals)} in the meantime")
 
 
 def _require_same(
@@ -112,7 +112,7 @@ def require_silent(store: Store, stop: Event) -> None:
     before = segments.chains(store)
     stop.wait(WATCH_SECONDS)
     if segments.chains(store) != before:
-        raise other_writer(store, "it grew while nothing of this server was stored")
+        raise other_writer(store, "the backup grew, although this process saved nothing")
 
 
 def _write_end_marker(store: Store, at: Position) -> Position:
@@ -126,7 +126,7 @@ def _write_end_marker(store: Store, at: Position) -> Position:
     try:
         store.create(name, content)
     except ExistsError as error:
-        raise other_writer(store, f"{name} already exists with other content") from error
+        raise other_writer(store, f"{name} already exists with different content") from error
     return replace(at, number=at.number + 1, previous=sha256)
 
 
@@ -134,7 +134,10 @@ def _another_server(store: Store, before: str, now: str) -> ArchiveError:
     adopt = PLAIN.sturdis("archive", "run", "--adopt", now, str(store))
     return ArchiveError(
         "archive.other_writer",
-        f"{store} is the archive of another server",
-        why=f"{before} wrote there last, and {now} does not share its replication history",
-        do=f"name a folder or prefix of its own; or, if it has replaced that server, {adopt}",
+        f"the backup at {store} belongs to another server",
+        why=f"it was last written for {before}, and {now} does not share that server's "
+        "replication history",
+        do="use a separate directory or bucket prefix. If this server has replaced the old one, "
+        "run:\n"
+        f"  {adopt}",
     )
