@@ -18,9 +18,9 @@ from sturdis import errors
 from sturdis.access.metrics import archive, samples, server
 from sturdis.cli import main
 from sturdis.cli.shared import debug, targets
-from sturdis.cli.shared.help import SharedOption, help_row
+from sturdis.cli.shared.help import SharedOption, description, help_row
 from sturdis.cli.shared.options import dry_run_option, json_option, yes_option
-from sturdis.cli.shared.usage import USAGE
+from sturdis.cli.shared.usage import usage_of
 from sturdis.deploy.gitops import tree
 from sturdis.model.render.objects import Source
 from sturdis.model.spec import Spec
@@ -39,6 +39,15 @@ def _wrap(text: str, indent: str = "") -> str:
     return textwrap.fill(
         text, WIDTH, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False
     )
+
+
+def _paragraph(text: str) -> str:
+    """Return a paragraph of help as Markdown. One that begins with a backspace keeps its lines."""
+    if not text.startswith("\b"):
+        return _wrap(" ".join(text.split()))
+    lines = text.split("\n")[1:]
+    is_table = all(line.startswith(" ") for line in lines)
+    return "\n".join(f"  {line}" if is_table else line for line in lines)
 
 
 def _rows(options: Iterable[click.Parameter], ctx: click.Context) -> list[Row]:
@@ -77,8 +86,7 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
     a shared one to the empty string.
     """
     command = ctx.command
-    paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
-    text = [_wrap(" ".join(one.replace("\b", "").split())) for one in paragraphs]
+    text = [*map(_paragraph, description(command, usage_of(ctx)).split("\n\n"))]
     if isinstance(command, click.Group):
         yield from text
         for name in command.list_commands(ctx):
@@ -88,8 +96,6 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
         return
     path = ctx.command_path.removeprefix("sturdis ")
     yield f"    {_synopsis(ctx, described)}"
-    if USAGE[path].changes_data:
-        text[0] += " Changes data."
     yield from text
     items, repeated = [], {}
     for row in _rows(command.params, ctx):

@@ -183,8 +183,8 @@ def _kubectl() -> str:
     return "" if kubectl() else "no kubectl on PATH (amd64 Debian: scripts/trixie-packages)"
 
 
-def _dash() -> str:
-    return "" if shutil.which("dash") else "no dash on PATH (Debian: apt install dash)"
+def _on_path(name: str) -> Callable[[], str]:
+    return lambda: "" if shutil.which(name) else f"no {name} on PATH (Debian: apt install {name})"
 
 
 def _busybox() -> str:
@@ -208,10 +208,6 @@ def _browser() -> str:
 
 def _compiler() -> str:
     return "" if shutil.which("cc") else "no cc on PATH (Debian: apt install gcc libc6-dev)"
-
-
-def _strace() -> str:
-    return "" if shutil.which("strace") else "no strace on PATH (Debian: apt install strace)"
 
 
 def _mounts() -> str:
@@ -263,12 +259,14 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "sandbox": ("bubblewrap, which runs the images of Compose services", _sandbox),
     "podman": ("podman, which runs the Compose file", _podman),
     "checkov": ("checkov, which scans what is rendered", _checkov),
-    "dash": ("dash, the shell of Debian's images", _dash),
+    "dash": ("dash, the shell of Debian's images", _on_path("dash")),
+    "zsh": ("zsh, for Tab completion", _on_path("zsh")),
+    "fish": ("fish, for Tab completion", _on_path("fish")),
     "busybox": ("busybox, the shell and tools of Alpine's images", _busybox),
     "shellcheck": ("shellcheck, for the scripts that run in a pod", _shellcheck),
     "browser": ("Chromium, for the pages of reports", _browser),
     "compiler": ("a C compiler, for a disk that is slow", _compiler),
-    "strace": ("strace, for an fsync that fails in a pod", _strace),
+    "strace": ("strace, for an fsync that fails in a pod", _on_path("strace")),
     "mounts": ("mounts of our own, for a disk that is small", _mounts),
     "firewall": ("nftables, for packets that are dropped", network.firewall_missing),
     "memory-limit": ("a limit of the kernel's for memory", _memory_limit),
@@ -292,6 +290,7 @@ PROGRAMS = {
     "node": ("node", "older-bullmq"),
     **dict.fromkeys(("age", "age-keygen"), ("age",)),
     **{name: (name,) for name in ("curl", "haproxy", "openssl", "shellcheck", "strace", "zstd")},
+    **{name: (name,) for name in ("fish", "zsh")},
 }
 """Optional programs that are found on PATH, and the parts that tests of them need."""
 

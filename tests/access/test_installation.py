@@ -1,12 +1,23 @@
 """How Sturdis was installed is seen from its folder."""
 
 import json
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
+from tests.support.running import program
+
 pytestmark = pytest.mark.pure
+
+SCRIPTS = Path(sys.executable).parent
+
+
+def on_path(folder=SCRIPTS, **variables):
+    """Return a user's environment, with only this folder and the system's on PATH."""
+    return {"HOME": os.environ["HOME"], "PATH": f"{folder}:/usr/bin:/bin", **variables}
 
 
 @pytest.mark.slow
@@ -35,8 +46,34 @@ def test_each_installer_is_recognised_by_its_folder(place, mark, command, instal
         "from sturdis.access.installation import *; print(command()); print(install_beside('cel'))"
     )
     ask += "; print(install_beside('cel', '3.14'))"
-    said = subprocess.check_output([prefix / "bin/python", "-c", ask], text=True)
+    said = subprocess.check_output([prefix / "bin/python", "-c", ask], text=True, env=on_path())
     started, installing, changing = said.replace("git+https://a.test/b@v1", "SOURCE").splitlines()
     assert started == command
     assert install in installing
     assert " --python 3.14 --with cel " in changing  # only uv can fetch another Python
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["path", "relative", "module", "activated", "shadowed", "linked"])
+def test_a_suggested_command_runs_in_a_new_terminal(way, tmp_path):
+    started = {
+        "relative": [f"./{SCRIPTS.name}/sturdis"],
+        "module": [sys.executable, "-m", "sturdis"],
+        "activated": ["sturdis"],
+        "linked": ["sturdis"],
+    }.get(way, [SCRIPTS / "sturdis"])
+    environ = new_terminal = on_path(tmp_path)
+    if way == "activated":
+        environ = on_path(VIRTUAL_ENV=str(SCRIPTS.parent))
+    elif way == "linked":
+        (tmp_path / "sturdis").symlink_to(SCRIPTS / "sturdis")
+    elif way == "shadowed":  # a stand-in for another version
+        program(tmp_path / "sturdis", "exit 99")
+    refused = subprocess.run(
+        [*started, "docter"], env=environ, cwd=SCRIPTS.parent, capture_output=True, text=True,
+        check=False,
+    )  # fmt: skip
+    suggested = refused.stderr.splitlines()[-1].strip()
+    assert suggested.startswith("sturdis ") is (way == "linked")
+    typed = subprocess.check_output(["sh", "-c", suggested], env=new_terminal, cwd=tmp_path)
+    assert b"doctor [OPTIONS]" in typed

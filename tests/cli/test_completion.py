@@ -1,21 +1,68 @@
-"""What Tab offers, as the scripts of click ask for it."""
+"""Tab completes every command and option, without connecting or printing errors."""
 
 import json
 import os
+import socket
+import subprocess
 
+import click
 import pytest
+from click.shell_completion import BashComplete
 
-from tests.support.running import running, sturdis
+from sturdis.cli import main
+from sturdis.cli.shared.output import Output
+from tests import tiers
+from tests.support.cli_commands import COMMANDS
+from tests.support.running import sturdis, with_sturdis
 
 
 def offered(*words: str, **variables: str) -> list[str]:
+    """Return what a new process offers for the last word."""
     asked = {"_STURDIS_COMPLETE": "bash_complete", "COMP_WORDS": " ".join(("sturdis", *words))}
-    environ = {**os.environ, **asked, "COMP_CWORD": str(len(words)), **variables}
-    lines = sturdis(env=environ).stdout.split()
-    return [line.partition(",")[2] for line in lines]
+    result = sturdis(env={**os.environ, **asked, "COMP_CWORD": str(len(words)), **variables})
+    assert (result.returncode, result.stderr) == (0, "")
+    return [line.partition(",")[2] for line in result.stdout.split()]
 
 
-def test_completes_verbs_drills_environments_and_contexts(tmp_path):
+def items(words, incomplete):
+    """Return the candidates from this process, where an error is raised instead of hidden."""
+    completion = BashComplete(main.group, {"obj": Output()}, "sturdis", "_STURDIS_COMPLETE")
+    return completion.get_completions([*words], incomplete)
+
+
+def values(words, incomplete):
+    return {item.value for item in items(words, incomplete)}
+
+
+@pytest.mark.pure
+@pytest.mark.parametrize("path", COMMANDS)
+def test_completes_every_command_option_and_choice(path, capsys):
+    words = path.split()
+    for depth, word in enumerate(words):
+        assert word in values(words[:depth], word[:1])
+    options = [one for one in COMMANDS[path].params if isinstance(one, click.Option)]
+    for option in (one for one in options if not one.hidden):
+        name = max(option.opts, key=len)
+        assert name in values(words, name[:3])
+        value = [] if option.is_flag else ["x"]
+        assert "--help" in values([*words, name, *value], "--h")
+        if value:
+            assert values([*words, name], "") >= set(getattr(option.type, "choices", ()))
+        if value and option.metavar in {"FILE", "DIR", "PATH", "STORE"}:
+            assert {item.type for item in items([*words, name], "")} & {"file", "dir"}, name
+    items(words, "")
+    assert capsys.readouterr() == ("", "")
+
+
+@pytest.mark.pure
+def test_completes_aliases_and_the_default_subcommand():
+    assert values([], "ba") == {"backup"}
+    assert values(["backup"], "sta") == {"status"}
+    assert values(["queues", "rm"], "--sta") == {"--state"}
+    assert values(["queues"], "--wa") == values(["queues", "redis://h"], "--wa") == {"--watch"}
+
+
+def test_completes_drills_environments_and_contexts(tmp_path):
     config = tmp_path / "config"
     contexts = [{"name": name, "context": {"cluster": "c"}} for name in ("prod", "stage")]
     config.write_text(json.dumps({"contexts": contexts}))
@@ -25,12 +72,47 @@ def test_completes_verbs_drills_environments_and_contexts(tmp_path):
     assert offered("verify", "--context", "", KUBECONFIG=str(config)) == ["prod", "stage"]
     config.write_text("]")
     assert offered("verify", "--context", "", KUBECONFIG=str(config)) == []
+    assert offered("doctor", "redis://:secret@", "--context", "x", "--js") == ["--json"]
 
 
-@pytest.mark.tier("embedded")
-def test_completes_queue_names():
-    with running("--ephemeral", "--server", "embedded") as up:
-        up.cli("hset", "bull:mails:meta", "version", "bullmq:5.1.0")
-        up.cli("set", "bull:mails:id", "3")
-        assert offered("probe", "--target", up.url, "m") == ["mails"]
-    assert offered("probe", "--target", up.url, "m") == []
+def test_does_not_connect():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url = f"redis://127.0.0.1:{listener.getsockname()[1]}"
+        for words in (("probe",), ("queues", "show"), ("archive", "status"), ("restore",)):
+            offered(*words, url, "m", REDIS_URL=url, STURDIS_TARGET=url)
+        listener.settimeout(0)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+
+
+def in_shell(*command):
+    result = subprocess.run(command, env=with_sturdis(), capture_output=True, text=True, check=True)
+    assert not result.stderr
+    return result.stdout
+
+
+@pytest.mark.slow
+def test_the_script_works_in_bash():
+    script = (
+        'eval "$(sturdis completion bash 2>/dev/null)"; COMP_WORDS=(sturdis queues ret);'
+        'COMP_CWORD=2; _sturdis_completion sturdis; echo "${COMPREPLY[@]}"'
+    )
+    assert in_shell("bash", "-c", script) == "retry\n"
+
+
+@pytest.mark.slow
+def test_the_script_works_in_fish():
+    script = "sturdis completion fish | source; complete --do-complete 'sturdis queues ret'"
+    offered_lines = in_shell(tiers.program("fish"), "--no-config", "-c", script).splitlines()
+    assert [line.partition("\t")[0] for line in offered_lines] == ["retry"]
+
+
+@pytest.mark.slow
+def test_the_script_works_in_zsh():
+    # zsh completes only in its line editor, so a stand-in for `_describe` prints the candidates.
+    script = (
+        'autoload -U compinit; compinit -u -D; eval "$(sturdis completion zsh)";'
+        "_describe() { print -l ${(P)3%%:*} }; words=(sturdis queues ret); CURRENT=3;"
+        "$_comps[sturdis]"
+    )
+    assert in_shell(tiers.program("zsh"), "-f", "-c", script) == "retry\n"

@@ -8,11 +8,14 @@ import click
 import pytest
 
 from sturdis.cli import main
-from sturdis.cli.shared import help as hints
-from sturdis.cli.shared.usage import USAGE
+from sturdis.cli.shared import help as layout
+from sturdis.cli.shared import suggestions
+from sturdis.cli.shared.usage import usages
 from tests.documents import ROOT
 
 pytestmark = pytest.mark.pure
+
+USAGE = usages()
 
 REFERENCE = runpy.run_path(str(ROOT / "scripts/reference.py"))
 
@@ -42,24 +45,34 @@ def printed(capsys, *words):
     return status, *capsys.readouterr()
 
 
-def test_the_overview_fits_a_terminal_together_with_the_prompt(capsys):
+def test_the_overview_gives_every_command_one_line(capsys):
     status, out, _err = printed(capsys, "--help")
-    lines = out.splitlines()
     assert status == 0
-    assert len(lines) < 24
-    assert max(map(len, lines)) < 80
-    described, _, named = out.partition("Start here:")[2].partition("Other commands:")
-    first = [line.split()[0] for line in described.strip().splitlines()]
-    assert first == ["verify", "doctor", "watch", "queues", "archive", "restore", "up"]
-    assert set(main.VERBS) - set(first) <= set(re.findall(r"\w+", named))
-    assert re.search("Destroys data +drill", named)
+    assert max(map(len, out.splitlines())) < 80
+    for verb, (_module, summary) in main.VERBS.items():
+        assert re.search(rf"(?m)^  {verb}\b.* {re.escape(summary)}$", out), verb
 
 
-def test_every_help_begins_with_an_example():
+def test_every_help_has_a_description_examples_options_and_a_guide():
     assert {f"sturdis {path}" for path in USAGE} == COMMANDS.keys() - {"sturdis"}
     for path, usage in USAGE.items():
-        text = COMMANDS[f"sturdis {path}"].get_help()
-        assert text.split("\n\n")[2] == f"Example:\n  sturdis {path} {usage.example}".rstrip()
+        ctx = COMMANDS[f"sturdis {path}"]
+        text = ctx.get_help()
+        assert 2 <= len(usage.examples) <= 4, path
+        assert (ROOT / "docs" / usage.guide).is_file(), path
+        examples = [
+            f"\n  sturdis {path} {arguments}".rstrip() for _for, arguments in usage.examples
+        ]
+        listing = "\nOptions:\n" if ctx.command_path in LEAVES else "\nCommands:\n"
+        parts = [ctx.command.help.split("\n")[0], *examples, listing, f"docs/{usage.guide}"]
+        assert re.search(".*".join(map(re.escape, parts)), text, re.DOTALL), path
+
+
+def test_usual_options_come_first():
+    for path, usage in USAGE.items():
+        section = COMMANDS[f"sturdis {path}"].get_help().partition("\nOptions:\n")[2]
+        listed = re.findall(r"(?m)^  (?:-\w, )?(--[\w-]+)", section)
+        assert listed[: len(usage.usual.split())] == usage.usual.split(), path
 
 
 def test_usual_and_changing_options_exist():
@@ -79,20 +92,26 @@ def test_a_command_that_asks_for_confirmation_is_marked():
     [
         ("help", "--help"),
         ("version", "--version"),
+        ("-V", "--version"),
+        ("backup --help", "archive --help"),
+        ("help backup run", "archive run --help"),
+        ("queues ls --help", "queues list --help"),
+        ("queues rm --help", "queues remove --help"),
         ("help queues retry", "queues retry --help"),
         ("help cli", "cli --help"),
         ("help up true", "up --help"),  # as arguments of `up`, these would start a server
     ],
 )
-def test_help_and_version_are_commands_too(capsys, word, flag):
+def test_an_alias_prints_the_same(capsys, word, flag):
     assert printed(capsys, *word.split()) == printed(capsys, *flag.split())
 
 
 @pytest.mark.parametrize(
     ("word", "hint"),
     [
-        ("backup", "sturdis archive run"),
-        ("help backup", "sturdis archive run"),
+        ("dump", "sturdis archive run"),
+        ("help dump", "sturdis archive run"),
+        ("archive stauts", "sturdis archive status --help"),
         ("stop", "sturdis down"),
         ("logs", "server.log"),
         ("init", "sturdis spec show"),
@@ -107,9 +126,12 @@ def test_synonym_suggests_the_command_and_runs_nothing(capsys, word, hint):
 
 
 def test_every_hint_names_a_command_and_options_that_exist():
-    assert not {word for words in hints.HINTS for word in words} & set(main.VERBS)
-    tasks = [f"sturdis queues {task}" for task in hints.QUEUE_TASKS]
-    for hint in (*hints.HINTS.values(), *tasks):
+    assert not {word for words in suggestions.HINTS for word in words} & {
+        *main.VERBS,
+        *main.ALIASES,
+    }
+    tasks = [f"sturdis queues {task}" for task in suggestions.QUEUE_TASKS]
+    for hint in (*suggestions.HINTS.values(), *tasks):
         for line in re.findall(r"sturdis(?: [^ ,\n]+)+", hint):
             words = shlex.split(line)
             path = " ".join(word for word in words if re.fullmatch("[a-z]+", word))
@@ -123,7 +145,7 @@ def test_shared_options_are_listed_and_described_in_their_topic(capsys):
         shown = re.findall(r"-[\w-]+", ctx.get_help())
         assert names(ctx) <= set(shown), ctx.command_path
         for one in options(ctx):
-            assert not isinstance(one, hints.SharedOption) or one.opts[-1] in topic
+            assert not isinstance(one, layout.SharedOption) or one.opts[-1] in topic
 
 
 COMPANIONS = {

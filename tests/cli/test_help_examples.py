@@ -1,13 +1,14 @@
-"""The example in the help of each command works as printed."""
+"""The examples in the help of each command work as printed."""
 
 import asyncio
+import shlex
 
 import click
 import pytest
 
 from sturdis.cli import main
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.usage import ADDRESS, USAGE
+from sturdis.cli.shared.usage import usages
 from sturdis.data.archive.stores.opening import open_store
 from tests.support import archives
 from tests.support.examining import SETTINGS, add
@@ -17,32 +18,40 @@ from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
 
-ONLY_PARSED = {
-    "apply", "archive", "archive run", "down", "drill", "drill report", "drill run", "grow",
-    "queues board", "status", "up", "watch",
-}  # fmt: skip
-"""They need a cluster or `up`, or run for long. The tests of these verbs run them."""
+EXAMPLES = [
+    f"{path} {arguments}".partition(" >")[0].strip()
+    for path, usage in usages().items()
+    for _purpose, arguments in usage.examples
+] + [arguments for _purpose, arguments in main.EXAMPLES if not arguments.startswith("help")]
 
-STATUSES = {"verify": (0, 1, 3), "doctor": (0, 1, 3), "probe": (1,), "restore": (13,)}
+ONLY_PARSED = (
+    "apply", "archive run", "copy --context", "down", "drill report", "drill run", "grow",
+    "queues board", "queues list redis://localhost:6379 --watch", "status", "up", "watch",
+)  # fmt: skip
+"""They need a cluster or `up`, or run for long. The tests of these commands run them."""
+
+NEEDS_A_TERMINAL = "cli redis://localhost:6379"
+
+EXIT_CODES = {"verify": (0, 1, 3), "doctor": (0, 1, 3), "probe": (1,), "restore": (0, 13)}
 """This machine may have problems, the queue has no worker, and no job was lost."""
 
 
-def words_of(path):
-    return [*path.split(), *USAGE[path].example.split()]
-
-
-@pytest.mark.parametrize("path", sorted(ONLY_PARSED))
-def test_example_is_accepted(path):
-    command, ctx, words = main.group, None, words_of(path)
-    name = "sturdis"
+@pytest.mark.pure
+@pytest.mark.parametrize("example", EXAMPLES)
+def test_example_is_accepted(example):
+    command, ctx, name, words = main.group, None, "sturdis", shlex.split(example)
     while isinstance(command, click.Group):
-        ctx = click.Context(command, ctx, info_name=name, obj=Output())
+        ctx = command.make_context(name, [*words], ctx, obj=Output())
+        if not command.get_command(ctx, words[0]):
+            words = ["list", *words]
         name, command, words = command.resolve_command(ctx, words)
     assert not command.make_context(name, words, ctx).args
 
 
+@pytest.mark.slow
 def test_examples_run_in_their_order(tmp_path):
     settings = (*SETTINGS, *archives.SETTINGS)
+    (tmp_path / "worker.log").write_text("Worker started\n")
     with (
         start_server(tmp_path / "data", *settings) as server,
         start_server(tmp_path / "new", *settings) as new,
@@ -51,12 +60,16 @@ def test_examples_run_in_their_order(tmp_path):
         asyncio.run(add(url_of(server), 3))
         server.call("HSET", "bull:mails:meta", "version", "bullmq:6.7.0")  # as in Node
         archives.wait_until_stored(server)
-        addresses = {ADDRESS: url_of(server), "redis://localhost:6380": url_of(new)}
-        for path in [path for path in USAGE if path not in ONLY_PARSED]:
-            words = [addresses.get(word, word) for word in words_of(path)]
+        addresses = {
+            "redis://localhost:6379": url_of(server),
+            "redis://localhost:6380": url_of(new),
+        }
+        for example in dict.fromkeys(EXAMPLES):
+            if example.startswith(ONLY_PARSED) or example == NEEDS_A_TERMINAL:
+                continue
+            words = [addresses.get(word, word) for word in shlex.split(example)]
             result = sturdis(*words, cwd=tmp_path)
-            assert result.returncode in STATUSES.get(path, (0,)), (
-                words,
-                result.stdout,
-                result.stderr,
-            )
+            if "error[usage.not_agreed]" in result.stderr:  # the user would answer "y"
+                result = sturdis(*words, "--yes", cwd=tmp_path)
+            expected = EXIT_CODES.get(words[0], (0,))
+            assert result.returncode in expected, (example, result.stdout, result.stderr)

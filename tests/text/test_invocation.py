@@ -110,12 +110,13 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
 @pytest.mark.slow
 @pytest.mark.pure
 def test_help_and_usage_errors_show_the_command_as_typed():
-    assert run("--help").startswith(f"Usage: {IN_PROJECT} COMMAND")
+    assert run("--help").startswith(f"Usage: {IN_PROJECT} [OPTIONS] COMMAND")
     assert run("help", "queues", "show").startswith(f"Usage: {IN_PROJECT} queues show [OPTIONS]")
-    assert f"`{IN_PROJECT} help targets`" in run("verify", "--help")
-    assert f"do:  {OTHER} down\n       stops" in run("stop", typed=OTHER)
-    assert f"do:  {IN_PROJECT} verify --help" in run("verify", "--nonsense")
-    assert json.loads(run("verify", "--nonsense", "--json"))["error"]["do"].startswith(IN_PROJECT)
+    assert f" {IN_PROJECT} help targets\n" in run("verify", "--help")
+    assert f"\n    {OTHER} down\n" in run("stop", typed=OTHER)
+    assert f"\n    {IN_PROJECT} verify --help\n" in run("verify", "--nonsense")
+    error = json.loads(run("verify", "--nonsense", "--json"))["error"]
+    assert error["do"].endswith(f"\n  {IN_PROJECT} verify --help")
 
 
 @pytest.mark.slow
@@ -130,7 +131,7 @@ def test_completion_is_for_the_plain_name():
 def test_a_command_is_not_wrapped_after_its_first_word():
     script = (
         f"from sturdis.text import invocation; invocation.started_as({OTHER!r});"
-        "from sturdis.cli.shared.findings import wrapped;"
+        "from sturdis.text.pasteable import wrapped;"
         "print(wrapped(f'first do that, then {invocation.sturdis()} up -d', 26)[1])"
     )
     assert subprocess.check_output([sys.executable, "-c", script], text=True) == f"{OTHER} up -d\n"

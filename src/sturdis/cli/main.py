@@ -153,7 +153,7 @@ class LazyGroup(PrintedHelp, click.Group):
         try:
             if is_unknown:
                 error = suggestions.unknown_command(name, [*VERBS, *ALIASES])
-                raise error or suggestions.no_such_command(ctx.command_path, name)
+                raise error or suggestions.no_such_command(ctx.command_path, name, VERBS)
             return super().resolve_command(ctx, [name, *args[1:]])
         except SturdisError:
             ctx.ensure_object(Output).json |= "--json" in args

@@ -102,7 +102,7 @@ def _punctuated(prose: str, *, before_command: bool) -> str:
 
 def with_period(sentence: str) -> str:
     """Return a sentence with a final period, unless it ends with something that may be copied."""
-    ends_with_word = re.search(r"(?:^| )[A-Za-z][A-Za-z']*$", sentence)
+    ends_with_word = re.search(r"(?:^| )[A-Za-z][A-Za-z'_]*\)?$|`$", sentence)
     return f"{sentence}." if ends_with_word else sentence
 
 

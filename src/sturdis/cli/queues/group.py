@@ -3,6 +3,7 @@
 import re
 import socket
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import click
@@ -13,7 +14,7 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import OPTION, TargetCommand
 from sturdis.errors import SturdisError, TargetError, UsageError, closest
 from sturdis.model import address as addresses
-from sturdis.model.commands import PLAIN
+from sturdis.model.commands import PLAIN, Commands
 
 if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
@@ -49,37 +50,31 @@ class TaskGroup(FoldingGroup):
         Raises:
             UsageError: `usage`: the first word is neither a subcommand nor an address.
         """
-        if args[:1] and args[0] in ctx.help_option_names:
-            return super().parse_args(ctx, args)
-        if ctx.resilient_parsing and not args:
+        is_help = bool(args) and args[0] in ctx.help_option_names
+        if is_help or (ctx.resilient_parsing and not args):
             return super().parse_args(ctx, args)
         listing = self.commands["list"]
         assert isinstance(listing, TargetCommand)  # noqa: S101  for the type checker
         options, arguments, _literal = listing.split(ctx, args)
-        # Options and a URL may stand before the subcommand.
-        words = [index for index in arguments if not addresses.has_scheme(args[index])]
-        word = args[words[0]] if words else ""
-        if self.get_command(ctx, word) and self._has_own_options(ctx, args, options, words[0]):
-            return super().parse_args(ctx, [word, *args[: words[0]], *args[words[0] + 1 :]])
-        if _NAME.fullmatch(word) and not ctx.resilient_parsing:
-            typed = {args[index].partition("=")[0] for index in options}
-            has_other_target = len(arguments) > 1 or bool(typed & {OPTION, "--context"})
-            if (
-                has_other_target
-                and not _is_address(word)
-                and self._has_own_options(ctx, args, options, words[0])
-            ):
-                ctx.ensure_object(Output).json |= "--json" in typed
-                raise suggestions.no_such_command(ctx.command_path, word, self._hint(ctx, word))
+        typed = {index: args[index].partition("=")[0] for index in options}
+        # Options and a URL may come before the subcommand.
+        first = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
+        # After an option that `list` does not have, the word may be that option's value.
+        known = {name for param in listing.get_params(ctx) for name in param.opts}
+        if first is None or any(name not in known for at, name in typed.items() if at < first):
+            return super().parse_args(ctx, ["list", *args])
+
+        word = args[first]
+        if self.get_command(ctx, word):
+            return super().parse_args(ctx, [word, *args[:first], *args[first + 1 :]])
+        if _NAME.fullmatch(word) and not _is_address(word) and not ctx.resilient_parsing:
+            # `list` takes one server, so next to another argument or server the word is no host.
+            if len(arguments) > 1 or {OPTION, "--context"} & set(typed.values()):
+                ctx.ensure_object(Output).json |= "--json" in typed.values()
+                hint = self._hint(ctx, word, _same_server(args))
+                raise suggestions.no_such_command(ctx.command_path, word, self.commands, hint)
             ctx.meta[_HOST_WORD] = word
         return super().parse_args(ctx, ["list", *args])
-
-    def _has_own_options(
-        self, ctx: click.Context, args: list[str], options: list[int], end: int
-    ) -> bool:
-        """Return whether `list` knows all options before `end`. Otherwise that may be a value."""
-        known = {name for param in self.commands["list"].get_params(ctx) for name in param.opts}
-        return all(args[index].partition("=")[0] in known for index in options if index < end)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand. If a word that was taken for a host is none, add a suggestion.
@@ -97,20 +92,18 @@ class TaskGroup(FoldingGroup):
 
     def _advice_after(self, ctx: click.Context, error: SturdisError, word: str) -> str:
         if isinstance(error, TargetError) and isinstance(error.__cause__, socket.gaierror):
-            if _is_address(word):
-                return ""
             error.what = f"{word!r} is neither a command of `queues` nor a known host"
             error.why = f"the DNS lookup failed: {error.why}"
-            return f"{self._hint(ctx, word)}\nIf you meant a host, check its name"
+            return f"{self._hint(ctx, word, PLAIN)}\nIf you meant a host, check its name"
         if isinstance(error, UsageError) and error.code == "usage.address":
             # The word is not repeated: `host:secret` looks like `prefix:queue`.
             return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"
         return ""
 
-    def _hint(self, ctx: click.Context, word: str) -> str:
+    def _hint(self, ctx: click.Context, word: str, commands: Commands) -> str:
         """Return advice for a word that may be a mistyped subcommand, or the name of a queue."""
         # `host:secret` looks like `prefix:queue`.
-        show = PLAIN.sturdis("queues show", "QUEUE" if ":" in word else word)
+        show = commands.sturdis("queues show", "QUEUE" if ":" in word else word)
         meant = next((name for name, words in SYNONYMS.items() if word in words), "")
         if meant := meant or closest(word.lower(), list(self.commands)):
             did_you_mean = suggestions.did_you_mean(ctx.command_path, meant)
@@ -127,3 +120,15 @@ class TaskGroup(FoldingGroup):
 def _is_address(word: str) -> bool:
     """Return whether a word has a port, or is otherwise clearly meant as a server."""
     return word == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", word) is not None
+
+
+def _same_server(args: list[str]) -> Commands:
+    """Return a `Commands` for the address or the context in a command line."""
+    words = [part for word in args for part in (word.split("=", 1) if word[:2] == "--" else [word])]
+    values = dict(pairwise(words))
+    typed = values.get(OPTION) or next(filter(addresses.has_scheme, words), None)
+    if typed is None:
+        return Commands(context=values.get("--context"))
+    address = addresses.parse(typed)
+    password_file = "-" if address.password else values.get("--password-file")
+    return Commands(str(address), password_file)

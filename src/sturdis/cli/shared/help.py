@@ -129,7 +129,7 @@ class FoldingGroup(FoldingCommand, click.Group):
             ctx.ensure_object(Output).json |= "--json" in args
             similar = closest(name, list(self.commands))
             hint = suggestions.did_you_mean(ctx.command_path, similar) if similar else ""
-            raise suggestions.no_such_command(ctx.command_path, name, hint)
+            raise suggestions.no_such_command(ctx.command_path, name, self.commands, hint)
         return super().resolve_command(ctx, [name, *args[1:]])
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

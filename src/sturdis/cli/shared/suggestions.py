@@ -98,17 +98,16 @@ def unknown_command(word: str, known: list[str]) -> UsageError | None:
         hint = did_you_mean(sturdis(), similar)
     if not hint:
         return None
-    return no_such_command(sturdis(), word, hint)
+    return no_such_command(sturdis(), word, known, hint)
 
 
-def no_such_command(path: str, word: str, hint: str = "") -> UsageError:
-    """Return the error that `word` is not a subcommand of the command line `path`."""
-    listing = "To list all commands" if hint else "to list all commands, run"
+def no_such_command(path: str, word: str, known: Iterable[str], hint: str = "") -> UsageError:
+    """Return the error that `word` is not one of the commands that can follow `path`."""
     return UsageError(
         "usage",
         f"unknown command {without_passwords(word, typed=[word])!r}",
-        why=f"`{path}` has no command with that name",
-        do=f"{hint}\n{listing}:\n  {path} --help".lstrip("\n"),
+        why=f"the available commands are {', '.join(sorted(known))}",
+        do=hint or f"to see what each command does, run:\n  {path} --help",
     )
 
 

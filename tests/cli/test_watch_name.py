@@ -1,0 +1,41 @@
+"""`monitoring.watch.name` can be in any script, but cannot control how a message is shown."""
+
+import json
+
+import jsonschema_rs
+import pytest
+import yaml
+
+from tests.support.running import sturdis
+
+pytestmark = pytest.mark.pure
+
+
+def rendered(folder, name):
+    spec = {
+        "profile": "full",
+        "tools": {"image": "example.com/sturdis:1"},
+        "monitoring": {"watch": {"secret": "urls", "name": name}},
+    }
+    (folder / "sturdis.yaml").write_text(yaml.safe_dump(spec))
+    schema = json.loads(sturdis("spec", "schema").stdout)
+    return sturdis("render", "--stdout", cwd=folder), jsonschema_rs.is_valid(schema, spec)
+
+
+@pytest.mark.parametrize(
+    "name", ["Shop (EU)", "Büro", "本番・注文", "магазин", "नया", "می‌خانه", "🛒 shop"]
+)
+def test_accepts_any_script(tmp_path, name):
+    result, fits_schema = rendered(tmp_path, name)
+    assert (result.returncode, fits_schema) == (0, True), result.stderr
+    (watcher,) = (one for one in yaml.safe_load_all(result.stdout) if one["kind"] == "Deployment")
+    assert f"--name={name}" in str(watcher["spec"]["template"]["spec"]).replace("\\u200c", "\u200c")
+
+
+@pytest.mark.parametrize(
+    "name", ["-x", "a\nb", "a\u202eb", "a\u2028b", "a\x85b", "$HOME", "<!here>"]
+)
+def test_refuses_controls_and_markup(tmp_path, name):
+    result, fits_schema = rendered(tmp_path, name)
+    assert (result.returncode, fits_schema) == (2, False)
+    assert result.stderr.startswith("error[spec.invalid]")

@@ -1,0 +1,46 @@
+"""`queues restore` reads a gzipped export."""
+
+import gzip
+import json
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.model.address import parse
+from tests.support.faults import url_of
+from tests.support.queue_exports import add, contents, queues
+from tests.support.servers import start_server
+
+pytestmark = pytest.mark.tier("embedded")
+
+
+@pytest.fixture
+def exported(tmp_path):
+    """Yield a link to an emptied server, what it had, and the export of that."""
+    with start_server(tmp_path / "data") as server, Link(parse(url_of(server))) as link:
+        add(link, *range(1, 300))
+        before = contents(link)
+        assert queues(link, "export", "-o", tmp_path / "jobs.jsonl").returncode == 0
+        link.call("FLUSHALL")
+        yield link, before, (tmp_path / "jobs.jsonl").read_bytes()
+
+
+@pytest.mark.parametrize("name", ["jobs.jsonl.gz", "no-suffix"])
+def test_restores_the_same_jobs(exported, tmp_path, name):
+    link, before, plain = exported
+    # `cat a.gz b.gz` is a valid file too.
+    (tmp_path / name).write_bytes(gzip.compress(plain[:1000]) + gzip.compress(plain[1000:]))
+    assert queues(link, "restore", tmp_path / name, "--yes").returncode == 0
+    assert (
+        contents(link).items() >= {key: before[key] for key in before if b":id" not in key}.items()
+    )
+
+
+def test_restores_nothing_from_a_damaged_file(exported, tmp_path):
+    link, _before, plain = exported
+    packed = gzip.compress(plain)
+    for damaged in (packed[:2], packed[:-20], packed[:-8] + bytes(8), packed[:50] + packed[60:]):
+        (tmp_path / "jobs.gz").write_bytes(damaged)
+        refused = queues(link, "restore", tmp_path / "jobs.gz", "--yes", "--skip-damaged", "--json")
+        assert json.loads(refused.stdout)["error"]["code"] == "usage"
+        assert link.call("DBSIZE") == 0
