@@ -102,7 +102,7 @@ def line(batch: Batch) -> str:
     what = f"{batch.drill} on {batch.server}, {batch.configuration}, seed {batch.seed}"
     cost = f"{batch.acknowledged} acknowledged, {batch.lost} LOST, {batch.excused} excused"
     why = "".join(f"; {reason}" for reason in batch.reasons)
-    took = f"{batch.rounds} rounds in {batch.seconds:.0f} s"
+    took = f"{batch.rounds} rounds in {batch.seconds:.0f}s"
     return f"{batch.verdict.value:<8}{what}: {cost}; {took}{why}"
 
 

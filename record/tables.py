@@ -51,12 +51,12 @@ def chance_of_at_most(seen: int, trials: int, share: float) -> float:
 
 
 def percent(share: float) -> str:
-    """Return a bound as text with two significant digits, rounded up: `0.30 %`."""
+    """Return a bound as text with two significant digits, rounded up: `0.30%`."""
     digits = 2 if share < 0.1 else 1  # noqa: PLR2004  below 10 %
     step = 10**-digits
     steps = share * 100 / step
     whole = int(steps) + (steps > int(steps))
-    return f"{whole * step:.{digits}f} %"
+    return f"{whole * step:.{digits}f}%"
 
 
 def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
@@ -66,7 +66,7 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> list[str]:
 
 
 RECORD_COLUMNS = (
-    "rounds", "acknowledged", "LOST", "95 % bound", "excused", "oldest", "duplicates", "verdicts",
+    "rounds", "acknowledged", "LOST", "95% bound", "excused", "oldest", "duplicates", "verdicts",
 )  # fmt: skip
 FAILOVER_COLUMNS = ("servers", "rounds", "acknowledged", "LOST", "excused", "downtime", "verdicts")
 OTHER_COLUMNS = ("acknowledged", "LOST", "excused")
@@ -97,12 +97,12 @@ def _bound(group: Sequence[Batch]) -> str:
 
 def _downtime(group: Sequence[Batch]) -> str:
     seconds = [value for one in group if (value := one.figures.get("downtime")) is not None]
-    return f"{max(seconds):.1f} s" if seconds else "unknown"
+    return f"{max(seconds):.1f}s" if seconds else "unknown"
 
 
 def _oldest(group: Sequence[Batch]) -> str:
     ages = [batch.oldest for batch in group if batch.oldest is not None]
-    return f"{max(ages) / 1000:.2f} s" if ages else ""
+    return f"{max(ages) / 1000:.2f}s" if ages else ""
 
 
 def _verdicts(group: Sequence[Batch]) -> str:
@@ -116,7 +116,7 @@ CELLS: Mapping[str, Cell] = {
     "rounds": lambda group: f"{sum(one.met for one in group):,}",
     "acknowledged": lambda group: f"{sum(one.acknowledged for one in group):,}",
     "LOST": lambda group: f"{sum(one.lost for one in group):,}",
-    "95 % bound": _bound,
+    "95% bound": _bound,
     "excused": lambda group: f"{sum(one.excused for one in group):,}",
     "oldest": _oldest,
     "duplicates": lambda group: f"{sum(sum(one.duplicates.values()) for one in group):,}",

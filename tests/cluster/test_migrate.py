@@ -183,7 +183,7 @@ def test_clients_are_redirected_and_back(hand_written, tmp_path, tell):
     tell(f"migrate, hand-written set: no add for {longest_wait(log):.2f}s at the most")
     assert len(applying.get("services")["items"]) == 4
     assert hand_written.migrate("--confirm")["done"]
-    assert "leads to pod/redis-0 itself" in hand_written.run("--confirm").stderr
+    assert "already points to the new server, pod/redis-0" in hand_written.run("--confirm").stderr
     services = {one["metadata"]["name"] for one in applying.get("services")["items"]}
     assert services == {"queue", "redis", "redis-headless"}
 
@@ -197,22 +197,22 @@ def test_advice_to_empty_the_old_server_names_its_pod(hand_written):
     applying.kubectl("exec", "queue-0", "--", "redis-cli", "set", "kept", "1")
     told = hand_written.migrate("--forward")
     assert any(
-        "queue-headless will go on leading to the old server" in one for one in told["warnings"]
+        "queue-headless will keep pointing to the old server" in one for one in told["warnings"]
     )
     applying.kubectl("delete", "pod", "queue-0")
     applying.cluster.wait_ready(applying.namespace, "queue-0")
     assert applying.redis("set", "written", "since") == "OK"
     refused = hand_written.run("--abort", "--yes").stderr
-    assert "the way back needs the old server to be empty" in refused
+    assert "cannot roll back, because the old server is not empty" in refused
     assert f"-n {applying.namespace} exec -it queue-0 -- redis-cli" in refused
-    assert "redis://queue" not in refused.partition("empty it yourself")[2]
+    assert "redis://queue" not in refused[refused.index("empty it by running") :]
 
 
 @pytest.mark.thorough
 def test_resumes_run_killed_during_cutover(hand_written, tmp_path):
     with hand_written.under_load(tmp_path) as log:
         told = hand_written.struck(signal.SIGINT, tmp_path / "interrupted")
-        assert "continues" in told
+        assert "To resume:" in told
         more(log)  # where clients were
         hand_written.struck(signal.SIGKILL, tmp_path / "killed")
         assert hand_written.migrate("--forward")["done"]
@@ -283,11 +283,11 @@ def test_bitnamis_chart_with_password_and_tls_is_taken_over(applying, tmp_path, 
         Address(host, password="secret of old", tls=Tls(authority.ca)),
         ("--password-file", str(given), "--tls-ca", authority.ca),
     )
-    assert "would refuse the clients" in moving.run("--forward", "--yes").stderr
+    assert "would reject the credentials" in moving.run("--forward", "--yes").stderr
     patch = json.dumps({"stringData": {"previous-password": "secret of old"}})
     applying.kubectl("patch", "secret", "redis-passwords", "-p", patch)
     applying.apply()
-    assert "would not admit queue-redis-master-0" in moving.run("--forward", "--yes").stderr
+    assert "would block queue-redis-master-0" in moving.run("--forward", "--yes").stderr
     applying.kubectl("label", "pod", "queue-redis-master-0", "redis-client=true")
     with moving.under_load(tmp_path) as log:
         moving.migrate("--forward")

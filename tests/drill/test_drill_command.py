@@ -46,15 +46,15 @@ def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     modules = [] if tiers.lacks("node") else ["--modules", str(tiers.ROOT / "examples/bullmq")]
     ran = drill("run", "kill-9", *SHORT, *modules)
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    head = r"pass    kill-9            valkey 9\.1\.2, (BullMQ \d+\.\d+\.\d+, )?seed 1, 1 round, "
+    head = r"pass: kill-9 \(valkey 9\.1\.2, (BullMQ \d+\.\d+\.\d+, )?seed 1, 1 round, "
     assert re.match(head, ran.stdout)
     (folder,) = runs()
     assert folder.name.endswith("Z-kill-9-1")
     assert not (folder / store.RIG).exists()  # what passed needs no data
 
     text = drill("report").stdout
-    assert "\npass          " in text
-    assert "again         sturdis drill run kill-9 --server embedded" in text
+    assert text.startswith("Drill kill-9 passed\n  - pass: ")
+    assert "\n  sturdis drill run kill-9 --server embedded" in text
     told = json.loads(drill("report", folder.name[:15], "--json").stdout)
     events = load_log.read(folder)
     assert told["verdict"] == "pass"
@@ -62,7 +62,9 @@ def test_passing_drill_is_stored_and_reported_in_every_format(tmp_path):
     parts = [event.part.value for event in events if isinstance(event, Phase)]
     assert parts == ["steady", "load", "fault", "undo", "recovery", "settle", "survey"]
     page = tmp_path / "report.html"
-    assert drill("report", str(folder), "--html", str(page)).stdout == f"wrote {page}\n"
+    assert (
+        drill("report", str(folder), "--html", str(page)).stdout == f"Wrote the report to {page}.\n"
+    )
     assert page.read_text().startswith("<!DOCTYPE html>")
     for log in folder.glob(f"*{load_log.SUFFIX}"):
         log.unlink()
@@ -80,8 +82,8 @@ def test_several_drills_print_a_table_and_exit_with_the_worst_status(tmp_path):
     ]
     ran = drill("run", *files, *SHORT)
     assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "kills 1; expected at least 99" in ran.stdout
-    assert "node: this kind of target never has it" in ran.stdout
+    assert "kills 1, but expected at least 99" in ran.stdout
+    assert "node: not supported on this kind of server" in ran.stdout
     assert ran.stdout.endswith("3 drills: 1 pass, 1 unknown, 1 fail\n")
     rigs = [path.name for path in runs() if (path / store.RIG).exists()]
     assert len(rigs) == 1  # of the one that failed: nothing was made for the one that lacks
@@ -102,7 +104,7 @@ def test_injects_no_fault_without_a_steady_state(tmp_path):
     text = QUICK.replace("load: null\n", never)
     ran = drill("run", written(tmp_path, text), "--seed", "1", "--server", "embedded")
     assert ran.returncode == 3, ran.stdout + ran.stderr
-    assert "no steady state within 0.1s: " in ran.stdout
+    assert "did not reach a steady state within 0.1s: " in ran.stdout
     (folder,) = runs()
     parts = [one.part for one in load_log.read(folder) if isinstance(one, Phase)]
     assert parts == [PhaseName.STEADY]
@@ -114,7 +116,7 @@ def test_fails_with_too_few_adds_after_the_fault(tmp_path):
     text = QUICK.replace("load: null\n", rare)
     ran = drill("run", written(tmp_path, text), *SHORT)
     assert ran.returncode == 1, ran.stdout + ran.stderr
-    assert "of 1000 adds were acknowledged within 1s after fault 1 was undone" in ran.stdout
+    assert "of 1000 new jobs were acknowledged within 1s after fault 1 was undone" in ran.stdout
 
 
 def begun(folder: Path) -> tuple[subprocess.Popen[str], Path]:
@@ -167,8 +169,8 @@ def test_terminated_drill_undoes_its_fault(numbers, statuses, tmp_path):
     assert process.returncode in statuses, printed
     assert not any(map(lives, left))
     assert servers(run) == []
-    assert "it was interrupted" in drill("report").stdout
-    assert drill("undo").stdout == "nothing to undo\n"
+    assert "the drill was interrupted" in drill("report").stdout
+    assert drill("undo").stdout == "Nothing to undo.\n"
 
 
 def test_undo_command_cleans_up_a_killed_drill(tmp_path):
@@ -188,7 +190,7 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
         one["step"] for one in json.loads(undone.stdout)["undone"]
     }
     assert not any(map(lives, left))
-    assert drill("undo").stdout == "nothing to undo\n"
+    assert drill("undo").stdout == "Nothing to undo.\n"
 
 
 @pytest.mark.slow
@@ -200,23 +202,23 @@ def test_undo_command_cleans_up_a_killed_drill(tmp_path):
         (["kill-9", "--seed", "-1"], "usage", "from 0 to"),
         (["kill-9", "--seed", "x"], "usage", "not a valid integer"),
         (["kill-9", "--rounds", "0"], "usage", "from 1 to 10000"),
-        ([], "usage", "no drill is named"),
-        (["--all", "kill-9"], "usage", "--all is given, and drills are named"),
+        ([], "usage", "no drill specified"),
+        (["--all", "kill-9"], "usage", "cannot combine --all"),
         (["kill-9", "--target", "up"], "target.none", ""),
         (["kill-9", "--target", "http://nonsense"], "usage.address", ""),
-        (["kill-9", "--target", "redis://127.0.0.1:1"], "drill.not_ours", "no `up` of yours"),
-        (["redis://127.0.0.1:1", "kill-9"], "drill.not_ours", "no `up` of yours"),
-        (["kill-9", "redis://127.0.0.1:1", "--target", "up"], "usage", "more than one target"),
-        (["kill-9", "--target", "up", "--server", "embedded"], "usage", "only with --target local"),
-        (["kill-9", "--target", "up", "--no-guard"], "usage", "only with --target local"),
+        (["kill-9", "--target", "redis://127.0.0.1:1"], "drill.not_ours", "not started by you"),
+        (["redis://127.0.0.1:1", "kill-9"], "drill.not_ours", "not started by you"),
+        (["kill-9", "redis://127.0.0.1:1", "--target", "up"], "usage", "more than one address"),
+        (["kill-9", "--target", "up", "--server", "embedded"], "usage", "only works with --target"),
+        (["kill-9", "--target", "up", "--no-guard"], "usage", "only works with --target"),
         (["kill-9", "--server", "/no/such/server"], "server.missing", ""),
         (["kill-9", "--configuration", "sed"], "usage", 'did you mean "seed"?'),
         pytest.param(
-            ["kill-9", "--modules", "."], "drill.load_failed", "no bullmq in",
+            ["kill-9", "--modules", "."], "drill.load_failed", "bullmq is not installed in",
             marks=pytest.mark.tier("node"),
         ),
-        (["kill-9", "-n", "redis"], "usage", "-n needs --context"),
-        (["kill-9", "--hooks", "hooks.yaml"], "usage", "--hooks needs --context"),
+        (["kill-9", "-n", "redis"], "usage", "--namespace requires --context"),
+        (["kill-9", "--hooks", "hooks.yaml"], "usage", "--hooks requires --context"),
     ],
 )  # fmt: skip
 def test_rejects_unrunnable_drill_without_changes(arguments, code, says):
@@ -254,7 +256,7 @@ def test_list_shows_missing_capabilities(tmp_path):
 def test_non_root_user_lacks_the_disk_capability():
     answer = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
     by_name = {one["name"]: one["lacking"] for one in json.loads(answer.stdout)["drills"]}
-    assert by_name["disk-full"] == ["small disk: only root may mount a disk"]
+    assert by_name["disk-full"] == ["small disk: mounting a disk requires root"]
     assert by_name["kill-9"] == []
 
 
@@ -262,7 +264,7 @@ def test_node_load_requires_node(tmp_path):
     bare = os.environ | {"PATH": str(tmp_path), "XDG_CACHE_HOME": str(tmp_path)}
     refused = drill("run", "kill-9", "--modules", str(tiers.ROOT / "examples/bullmq"), env=bare)
     assert error_code(refused) == "drill.load_failed"
-    assert "no node on PATH" in refused.stderr
+    assert "node is not on the PATH" in refused.stderr
     assert runs() == []
 
 

@@ -82,5 +82,7 @@ def test_bug_is_not_recorded_as_an_interruption(tmp_path):
     with pytest.raises(ZeroDivisionError):
         drill_run.run_drills([str(path)], Choices(server="embedded"), seed=1, notify=break_down)
     told = drill_run.report_drill()
-    assert [one.what for one in told.run.reasons] == ["a bug in sturdis ended it"]
+    assert [one.what for one in told.run.reasons] == [
+        "the drill stopped because of a bug in Sturdis"
+    ]
     assert not (Path(told.folder) / "run.json.new").exists()

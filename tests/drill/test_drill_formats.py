@@ -50,7 +50,7 @@ def test_a_newer_run_is_refused_and_the_others_are_still_reported(pattern):
     with pytest.raises(FormatError) as refused:
         run.report_drill()
     assert str(path) in refused.value.what
-    assert f"sturdis drill report {older.name} " in refused.value.do
+    assert refused.value.do.endswith(f"sturdis drill report {older.name}")
     assert run.report_drill(older.name).account
 
 

@@ -19,7 +19,7 @@ def test_password_is_never_stored_or_printed(tmp_path):
         quick = written(tmp_path, QUICK)
         ran = drill("run", quick, typed, "--seed", "1")
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert f"server   {up.url.replace('//', '//default@')} (from the command line)" in ran.stderr
+    assert f"Server: {up.url.replace('//', '//default@')} (from the command line)" in ran.stderr
     (folder,) = runs()
     page = tmp_path / "report.html"
     told = [ran, drill("report"), drill("report", "--json"), drill("report", "--html", str(page))]
@@ -45,7 +45,7 @@ def test_failed_undo_does_not_block_other_undos(tmp_path):
         folder.mkdir()
     refused = drill("undo")
     assert error_code(refused) == "drill.not_undone"
-    assert refused.stdout.count("undone   ") == len(made)
+    assert refused.stdout.count("  - remove folder ") == len(made)
     assert "line 1 of the undo journal" in refused.stderr
     assert not any(folder.exists() for folder in made)
     assert journal.left_behind(store.home()) == (lefts[1], lefts[3])

@@ -26,7 +26,7 @@ def test_an_earlier_run_is_reported_with_its_figures():
     assert len(found.account.entries) == found.run.figures["acknowledged"] == 27
     (lost,) = found.lost
     assert lost.uuid == "29b7670e-dfb2-436c-aca1-ae955290f46a"
-    assert lost.what == "pass: LOST within 2s of power cut 1, not fsynced"
+    assert lost.what == "pass: lost within 2s of power cut 1, before being fsynced"
     assert len(found.doubled) == 2
 
 
@@ -51,6 +51,6 @@ def test_pass_shows_its_loss_and_omits_expected_figures():
     stored = replace(stored, reasons=(*stored.reasons, StoredReason(*met)))
     _head, *reasons = (line.strip() for line in run_text(stored).splitlines())
     assert reasons == [
-        "1 of 27 jobs lost, all within what this drill expects:",
-        "1 acknowledged job lost within 2s of power cut 1, not fsynced",
+        "Lost 1 of 27 jobs, which is within what this drill allows:",
+        "- 1 acknowledged job LOST within 2 s of power cut 1, not fsynced",
     ]

@@ -152,5 +152,5 @@ def test_the_command_reproduces_the_loss_that_the_guard_prevents():
     asked = ("drill", "run", "torn-multi", "--server", REDIS_7, "--no-guard")
     ended = sturdis(*asked, timeout=300)  # 200 starts; with the guard: test_ci_set.py
     assert ended.stdout.startswith("fail"), ended.stderr
-    assert "lost 71 of 88 cuts; expected 0" in ended.stdout
+    assert "lost 71 of 88 cuts, but expected 0" in ended.stdout
     assert ended.returncode == 1

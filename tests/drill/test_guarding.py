@@ -37,4 +37,4 @@ def test_guard_may_not_remove_intact_data(increment, left):
     with pytest.raises(DrillError) as found:
         rig.require_whole_units(before)
     assert found.value.code == "drill.cut_too_far"
-    assert f"was whole up to byte {len(WHOLE)}, and now has {len(left)}" in found.value.why
+    assert f"intact up to byte {len(WHOLE)}, but its size is now {len(left)}" in found.value.why

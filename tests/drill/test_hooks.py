@@ -27,10 +27,10 @@ def test_without_hooks_only_pod_faults_are_possible():
     assert scenario.missing_abilities([Ability.DELETE_POD, Ability.RESTART], has) == []
     told = scenario.missing_abilities([Ability.KILL, Ability.NODE], has)
     assert told == [
-        "kill: no command `kill` for it in the file of --hooks",
-        "node: no command `node-crash` for it in the file of --hooks",
+        "kill: requires a `kill` command in the --hooks file",
+        "node: requires a `node-crash` command in the --hooks file",
     ]
-    assert "never" in scenario.missing_abilities([Ability.PRELOAD], has)[0]
+    assert scenario.NEVER in scenario.missing_abilities([Ability.PRELOAD], has)[0]
 
 
 def test_placeholders_are_filled_without_a_shell():
@@ -53,11 +53,11 @@ def test_placeholders_are_not_expanded_twice():
     [
         ("kil: [a]", 'unknown field `kil`; did you mean "kill"'),
         ("kill: reboot now", "Expected `array`"),
-        ("node-crash: [halt]", "needs `node-return`"),
-        ("partition-end: [heal]", "needs `partition`"),
-        ("kill: [end, '{pid}']", "names {pid}; there are node, "),
-        ("kill: [kill, -9, '1']", "line 1: word 2 of `kill` is not text"),
-        ("\nkill: [ssh, {node}]", "line 2: word 2 of `kill` is not text"),
+        ("node-crash: [halt]", "requires `node-return`"),
+        ("partition-end: [heal]", "requires `partition`"),
+        ("kill: [end, '{pid}']", "placeholder {pid} (available: node, "),
+        ("kill: [kill, -9, '1']", "line 1: argument 2 of `kill` must be quoted"),
+        ("\nkill: [ssh, {node}]", "line 2: argument 2 of `kill` must be quoted"),
         ("- kill", "Expected `object`"),
         ("kill: [", "line 1: "),
         ("kill: [a]\nkill: [b]", "line 2: "),

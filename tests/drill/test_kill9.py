@@ -113,10 +113,10 @@ def test_kill_without_aof_loses_jobs_and_the_ledger_lists_them(tmp_path, tell):
     lost = outcome.account.of(Fate.LOST)
     assert outcome.verdict is Verdict.FAIL
     # a client on a busy machine may read its reply when the next server serves: a reason of its own
-    told_of = [int(one.split()[0]) for one in outcome.reasons if " LOST " in one]
+    told_of = [int(one.split()[0]) for one in outcome.reasons if " lost " in one]
     assert sum(told_of) == len(lost)
     assert all(
-        f"LOST          {one.uuid}" in "\n".join(outcome_lines(outcome)) for one in lost[:10]
+        f"Lost          {one.uuid}" in "\n".join(outcome_lines(outcome)) for one in lost[:10]
     )
     told = log.read(tmp_path / "log")
     (kill,) = (event.at for event in told if isinstance(event, Killed))

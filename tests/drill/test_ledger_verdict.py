@@ -33,7 +33,7 @@ def lost(at: int):
 
 def test_passes_with_a_count_when_all_jobs_are_processed():
     judgement = judge(*killed(1, 100))
-    assert judgement.found == ((Verdict.PASS, "all 1 acknowledged jobs were processed"),)
+    assert judgement.found == ((Verdict.PASS, "the 1 acknowledged job was processed"),)
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_loss_is_judged_by_age_and_fsyncs(age, delayed, pending, longest_fsync, 
     timing = Timing(2000, 1000, longest_fsync)
     judgement = judge(*lost(10_000 - age), *kill, timing=timing)
     assert judgement.verdict is expected
-    assert "1 acknowledged job LOST" in judgement.reasons[0]
+    assert "1 acknowledged job was lost" in judgement.reasons[0]
 
 
 def test_a_loss_belongs_to_the_first_kill_after_it():
@@ -99,7 +99,10 @@ def test_excuses_loss_of_jobs_in_the_destroyed_bytes():
     kill = killed(1, 10_000)
     named, others = Destroyed(10_010, 1, 99, ("lost",)), Destroyed(10_010, 1, 99, ("other",))
     assert judge(*lost(5000), *kill, named).found == (
-        (Verdict.PASS, "1 acknowledged job LOST with the bytes destroyed in round 1"),
+        (
+            Verdict.PASS,
+            "1 acknowledged job was lost when part of the file was destroyed in round 1",
+        ),
     )
     assert judge(*lost(5000), *kill, others).verdict is Verdict.FAIL
     # a client may read its reply when the bytes are gone already
@@ -180,10 +183,12 @@ def test_record_lists_lost_jobs_and_notes_truncation():
     left = drill(*parts, *killed(1, 1000))
     told = ledger.account(left.events, left.survey)
     shown = report.outcome_lines(dataclasses.replace(judged(told), account=told, timing=SHORT))
-    assert "acknowledged  0 processed, 12 LOST" in shown
+    assert "Acknowledged  0 processed, 12 lost" in shown
     lost = "uuid-3 acknowledged 1970-01-01 00:00:00.503Z, 497ms before kill 1"
-    assert f"LOST          {lost}" in shown
-    assert "LOST          and 2 more" in shown
-    assert any("lock 2000ms, stalled interval 1000ms (shortened)" in line for line in shown)
+    assert f"Lost          {lost}" in shown
+    assert "Lost          and 2 more" in shown
+    assert any(
+        "lock duration 2000ms, stalled interval 1000ms (shortened)" in line for line in shown
+    )
     (reason, *_more) = judged(told).reasons
-    assert reason.startswith("12 acknowledged jobs LOST before kill 1")
+    assert reason.startswith("12 acknowledged jobs were lost before kill 1")

@@ -186,7 +186,7 @@ def reused(*, went_on_at: int | None, add_at: int = SERVED + 100) -> tuple[Event
 
 def test_reports_loss_caused_by_id_reuse():
     assert judge(*reused(went_on_at=SERVED + 120)).found == (
-        (Verdict.PASS, f"1 acknowledged job LOST {verdict.REUSED}"),
+        (Verdict.PASS, f"1 acknowledged job was lost {verdict.REUSED}"),
     )
     completed = SurveyedJob("lost", "7", JobState.COMPLETED)
     (reason,) = judge(*reused(went_on_at=SERVED + 120), completed).reasons

@@ -68,8 +68,8 @@ def test_id_reuse_losses_must_be_allowed_or_expected():
         *drills.acknowledged("new", 10_200, "7"), drills.done("old", 10_300, job_id="7"),
     )  # fmt: skip
     told = concluded(*parts, expected=Expected(AllowedLoss.NONE))
-    assert (told.verdict, told.reasons[0]) == (Verdict.FAIL, "lost_to_reused_ids 1; expected 0")
-    assert any(line.startswith("reused ids    1 ") for line in report.outcome_lines(told))
+    assert (told.verdict, told.reasons[0]) == (Verdict.FAIL, "lost_to_reused_ids 1, but expected 0")
+    assert any(line.startswith("Reused IDs    1 ") for line in report.outcome_lines(told))
     assert concluded(*parts, expected=Expected(AllowedLoss.WINDOW)).verdict is Verdict.PASS
     few = Expected(AllowedLoss.WINDOW, {"lost_to_reused_ids": Expectation(at_most=0)})
     assert concluded(*parts, expected=few).verdict is Verdict.FAIL

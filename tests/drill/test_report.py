@@ -7,6 +7,7 @@ from xml.etree import ElementTree as ET
 import pytest
 from hypothesis import given
 
+from sturdis.cli import drill_report as report_screen
 from sturdis.drill import report as drill_report
 from sturdis.drill import report_html
 from sturdis.drill.events import Acknowledged, Done, InDoubt, Phase, PhaseName, Rejected
@@ -58,8 +59,8 @@ def one_lost_one_doubled() -> Report:
 def test_each_lost_and_each_doubled_job_is_listed_with_its_cause():
     report = one_lost_one_doubled()
     assert [job.uuid for job in report.lost] == ["lost"]
-    assert report.lost[0].what.startswith("fail: LOST before kill 1, although no fsync")
-    assert [(job.uuid, job.what) for job in report.doubled] == [("twice", "1 by redelivery")]
+    assert report.lost[0].what.startswith("fail: lost before kill 1, although no fsync")
+    assert [(job.uuid, job.what) for job in report.doubled] == [("twice", "1 caused by redelivery")]
 
 
 def test_the_time_line_counts_in_steps_of_100_ms():
@@ -79,7 +80,7 @@ def test_timeline_counts_each_event_once(drill):
         happened = {event for event in drill.events if isinstance(event, kind)}
         assert sum(getattr(one, name) for one in report.buckets) == len(happened)
     lost = {entry.uuid for entry in report.account.of(Fate.LOST)}
-    assert {job.uuid for job in report.lost if "LOST" in job.what} == lost
+    assert {job.uuid for job in report.lost if ": lost " in job.what} == lost
 
 
 class Strict(HTMLParser):
@@ -145,10 +146,10 @@ def test_each_phase_is_shaded_and_named():
 
 def test_text_report_has_the_same_results_and_a_rerun_command():
     report = one_lost_one_doubled()
-    text = "\n".join(drill_report.lines(report))
-    assert "not done      lost" in text
-    assert "doubled       twice" in text
-    assert "again         sturdis drill run" in text
+    text = "\n".join(report_screen.lines(report))
+    assert re.search(r"Lost or unprocessed jobs\nJOB .*\nlost ", text)
+    assert re.search(r"Duplicated jobs\nJOB .*\ntwice ", text)
+    assert "\n  sturdis drill run" in text
     values = drill_report.values(report)
     assert values["buckets"][9]["in_doubt"] == 1  # type: ignore[index]
 
@@ -157,8 +158,8 @@ def test_a_run_without_load_is_reported_too():
     events = (Phase(5, PhaseName.FAULT, 1, 9),)
     report = drill_report.report(RUN, events, None, "/runs/x")
     assert report.account is None
-    assert any("kills 1, unseen not measured" in line for line in drill_report.lines(report))
-    assert "<h2>Lost or not done: 0</h2>" in report_html.page(report)
+    assert any("kills 1, unseen not measured" in line for line in report_screen.lines(report))
+    assert "<h2>Lost or unprocessed jobs: 0</h2>" in report_html.page(report)
 
 
 def test_an_acknowledgement_that_was_written_twice_counts_once():

@@ -77,7 +77,7 @@ def page(tmp_path_factory):
     assert ran.returncode in {0, 1, 3}, ran
     path = folder / "report.html"
     assert sturdis("drill", "report", "--html", str(path), env=environ).returncode == 0
-    return path, ran.stdout.split()[0]
+    return path, ran.stdout.partition(":")[0]
 
 
 def seen(page, tmp_path, width: int, *, dark: bool) -> Any:

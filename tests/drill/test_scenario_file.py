@@ -40,7 +40,7 @@ def test_file_overrides_defaults():
 
 def test_a_drill_without_load_expects_figures():
     text = f"{KILL}load: null\n"
-    assert "without load a drill needs figures" in problems(text)
+    assert "must list the expected figures" in problems(text)
     drill = scenario.read(f"{text}expect: {{figures: {{kills: {{equals: 3}}}}}}", source="f")
     assert drill.load is None
 
@@ -50,18 +50,18 @@ def test_a_drill_without_load_expects_figures():
     [
         ("", "line 1: object missing required field `name`"),
         ("- a\n", "line 1: expected `object`, got `array`"),
-        ("name: [\n", "line 2: not a drill in YAML"),
+        ("name: [\n", "line 2: invalid YAML"),
         (f"{KILL}nmae: x\n", 'line 6: unknown key "nmae"; did you mean "name"?'),
         (f"{KILL}load: {{rat: 3}}\n", 'line 6: load: unknown key "rat"; did you mean "rate"?'),
-        (f"{KILL}name: again\n", 'line 6: "name" is repeated; it is already in line 1'),
+        (f"{KILL}name: again\n", 'line 6: duplicate key "name", first defined on line 1'),
         (f"{KILL}rounds: many\n", "line 6: rounds: expected `int`, got `str`"),
-        (f"{KILL}rounds: 0\n", "line 6: rounds: it must be: from 1 to 10,000"),
-        (f"{KILL}under_load: [2, 1]\n", "line 6: under_load: it must be: the shortest time"),
+        (f"{KILL}rounds: 0\n", "line 6: rounds: must be from 1 to 10,000"),
+        (f"{KILL}under_load: [2, 1]\n", "line 6: under_load: must be the shortest time"),
         (f"{KILL}under_load: [1]\n", "line 6: under_load: expected `array` of length 2, got 1"),
-        (f"{KILL}observe: -1\n", "line 6: observe: it must be: seconds, 0 or more"),
+        (f"{KILL}observe: -1\n", "line 6: observe: must be 0 or more seconds"),
         (
             f"{KILL}expect:\n  lost: some\n",
-            "line 7: expect.lost: invalid enum value 'some'; possible",
+            "line 7: expect.lost: invalid enum value 'some'; valid values",
         ),
         (
             f"{KILL}expect:\n  figures: {{kills: {{eqals: 3}}}}\n",
@@ -69,22 +69,22 @@ def test_a_drill_without_load_expects_figures():
         ),
         (
             f"{KILL}expect:\n  figures:\n    kills: {{}}\n",
-            "line 8: expect.figures: it must be: `equals`, `at_least` or `at_most`",
+            "line 8: expect.figures: must set `equals`, `at_least` or `at_most`",
         ),
         (
             f"{KILL}expect:\n  figures:\n    kills: {{equals: .nan}}\n",
-            "line 8: expect.figures: it must be: numbers",
+            "line 8: expect.figures: the limits must be numbers",
         ),
         (
             f"{KILL}expect:\n  figures:\n    kills: {{at_least: 3, at_most: 2}}\n",
-            "line 8: expect.figures: it must be: what a figure can be, not at least 3",
+            "line 8: expect.figures: no value can be at least 3",
         ),
         (KILL.replace("kind: kill", "kind: kil"), "line 3: fault.kind: invalid value 'kil'; did"),
         (KILL.replace("moment", "moent"), 'line 3: fault: unknown key "moent"; did you mean "mom'),
         (KILL.replace("rewrite", "never"), "line 3: fault.moment: invalid enum value 'never'"),
         (KILL.replace("small disk", "smal disk"), 'did you mean "small disk"?'),
-        (KILL.replace("mine", "../x"), "line 1: name: it must be: small letters, digits and hyph"),
-        (KILL.replace("nothing is lost", "''"), "line 2: hypothesis: it must be: a sentence"),
+        (KILL.replace("mine", "../x"), "line 1: name: may only contain lowercase letters"),
+        (KILL.replace("nothing is lost", "''"), "line 2: hypothesis: must describe the expected"),
     ],
 )
 def test_reports_errors_with_line_numbers(text, expected):

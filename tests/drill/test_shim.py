@@ -291,4 +291,4 @@ def test_missing_program_cannot_use_the_shim(tmp_path):
 def test_static_program_cannot_use_the_shim():
     busybox = shutil.which("busybox")
     assert busybox
-    assert "linked statically" in shim.missing(busybox)
+    assert "statically linked" in shim.missing(busybox)

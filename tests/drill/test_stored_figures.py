@@ -49,16 +49,16 @@ def test_intact_run_matches_its_logs():
 @pytest.mark.parametrize("name", report.LEDGER_FIGURES)
 def test_reports_figure_that_differs_from_the_logs(name):
     other = msgspec.structs.replace(OWN, figures={**OWN.figures, name: 463.0})
-    assert f"{name}: 463.0" in report.differences(other, LEFT.events, ACCOUNT)
+    assert f"{name} is 463.0" in report.differences(other, LEFT.events, ACCOUNT)
 
 
 @pytest.mark.parametrize("verdict", [Verdict.PASS, Verdict.FAIL])
 def test_verdict_without_logs_is_invalid(verdict):
-    assert "no phase" in report.differences(run(verdict, kills=3.0), (), None)
+    assert "not contain any phase" in report.differences(run(verdict, kills=3.0), (), None)
 
 
 def test_reports_missing_survey():
-    assert "survey" in report.differences(OWN, LEFT.events, None)
+    assert "snapshot of its jobs is missing" in report.differences(OWN, LEFT.events, None)
 
 
 def test_a_run_that_was_never_begun_has_no_logs():

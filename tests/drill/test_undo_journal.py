@@ -89,7 +89,7 @@ def test_reports_invalid_line_and_undoes_the_rest(tmp_path):
         Journal(run).close()
     assert refused.value.code == "drill.log_damaged"
     assert f"line 2 of the undo journal {path}" in refused.value.what
-    assert f"remove {path}" in refused.value.do
+    assert f"delete {path}" in refused.value.do
     assert not any(folder.exists() for folder in made)
     path.unlink()
     assert drill_journal.left_behind(run.parent) == ()

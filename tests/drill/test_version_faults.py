@@ -87,7 +87,7 @@ def test_reports_missing_server_release(options, server, tmp_path):
     with pytest.raises(DrillError) as lacking, faulty(tmp_path, options, server):
         pass
     assert lacking.value.code == "drill.lacking"
-    assert "looked at: " in lacking.value.why
+    assert "servers checked: " in lacking.value.why
 
 
 @pytest.mark.slow

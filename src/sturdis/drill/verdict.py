@@ -179,7 +179,9 @@ def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Finding
         *_out_of_order(account),
         *_gaps(account),
     ]
-    all_done = (Verdict.PASS, f"all {len(account.entries)} acknowledged jobs were processed")
+    count = len(account.entries)
+    jobs = "the 1 acknowledged job was" if count == 1 else f"all {count} acknowledged jobs were"
+    all_done = (Verdict.PASS, f"{jobs} processed")
     return worst_first(findings or [all_done])
 
 
@@ -364,7 +366,10 @@ def _gaps(account: Account) -> Findings:
         findings.append(
             (
                 Verdict.UNKNOWN,
-                f"found {counted(len(account.strangers), 'job')} that no client logged",
+                (
+                    f"{counted(len(account.strangers), 'job was', 'jobs were')} not logged by any "
+                    f"client"
+                ),
             )
         )
     return findings

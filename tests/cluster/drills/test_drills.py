@@ -34,7 +34,7 @@ def test_list_shows_drills_unsupported_on_kubernetes(redis):
     for name in ("pod-delete", "kill-9", "memory-full", "node-crash", "partition"):
         assert lacking[name] == []
     for name in ("power-cut", "stop", "kill-9-rewrite"):
-        assert lacking[name][-1].endswith("this kind of target never has it")
+        assert lacking[name][-1].endswith("not supported on this kind of server")
 
 
 @pytest.mark.thorough
@@ -82,7 +82,7 @@ def test_node_drills_are_unknown_without_hooks(redis):
     for name in ("kill-9", "partition", "node-crash"):
         lacking = drill(redis, name, hooks=False)
         assert (lacking.status, lacking.run["verdict"]) == (3, "unknown")
-        assert "in the file of --hooks" in lacking.run["reasons"][0]["what"]
+        assert "command in the --hooks file" in lacking.run["reasons"][0]["what"]
     assert (redis.uid(), redis.status()["containerID"], left(redis)) == (*before, [])
 
 
@@ -101,7 +101,7 @@ def untouched(redis: Faulty) -> None:
     deployments.grant(cluster, redis.namespace, LIMITED, {"pods": ["get"], "namespaces": ["get"]})
     few = drill(redis, "pod-delete", context=LIMITED)
     assert (few.status, few.run["verdict"]) == (3, "unknown")
-    assert "may not" in few.run["reasons"][0]["what"]
+    assert "you do not have permission to" in few.run["reasons"][0]["what"]
     cluster.kubectl("label", "namespace", redis.namespace, f"{deployment.LABEL}-")
     for words in (("run", "pod-delete"), ("list",)):
         refused = sturdis("drill", *words, *where(redis))

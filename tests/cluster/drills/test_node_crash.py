@@ -68,7 +68,7 @@ def test_killed_drill_is_undone(redis, machine):
     is_well(redis, node)
     cluster.wait_ready(redis.namespace, NAME)
     again = sturdis("drill", "undo")
-    assert (again.returncode, again.stdout) == (0, "nothing to undo\n")
+    assert (again.returncode, again.stdout) == (0, "Nothing to undo.\n")
 
 
 def is_well(redis: Faulty, node: str) -> None:

@@ -91,9 +91,9 @@ def test_unmarked_node_is_not_powered_off(redis, hands, tmp_path):
 @pytest.mark.parametrize(
     ("hook", "told"),
     [
-        (["false", "{pod}"], "the hook false failed: it ended with status 1"),
+        (["false", "{pod}"], "the hook false failed: it exited with code 1"),
         (["no-such-program", "{pod}"], "the hook no-such-program failed: "),
-        (["true", "{pod}"], "the hook `kill` succeeded, and the server still runs"),
+        (["true", "{pod}"], "the `kill` hook succeeded, but the server is still running"),
     ],
 )
 @pytest.mark.thorough
@@ -131,7 +131,7 @@ def test_ctrl_c_undoes_the_fault_and_cleans_up(redis, hands):
     assert list(hands.folder.glob("joined-*"))
     assert left(redis) == []
     undo = sturdis("drill", "undo")
-    assert (undo.returncode, undo.stdout) == (0, "nothing to undo\n")
+    assert (undo.returncode, undo.stdout) == (0, "Nothing to undo.\n")
 
 
 def placed(hands):

@@ -25,7 +25,7 @@ def test_rejects_server_without_aof(tmp_path):
     with start_server(tmp_path / "data") as server:
         answer = sturdis("copy", str(tmp_path / "copy"), "--target", url(server))
     assert (answer.returncode, error_code(answer)) == (13, "target.no_aof")
-    assert f"sturdis verify {url(server)}\n       says how to turn it on" in answer.stderr
+    assert f"sturdis verify {url(server)}\n" in answer.stderr
 
 
 def test_rejects_files_that_are_not_local(tmp_path):

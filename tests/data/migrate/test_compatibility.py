@@ -42,7 +42,7 @@ def has_streams(server):
 
 def advised(answer):
     """Type the first command that an error advises."""
-    command = answer.stderr[answer.stderr.rindex("do:") :].partition("sturdis ")[2]
+    command = answer.stderr[answer.stderr.rindex("Fix:") :].partition("sturdis ")[2]
     type_line(f"sturdis {command.splitlines()[0]} --yes")
 
 
@@ -75,7 +75,11 @@ def test_lists_all_incompatible_data_at_once(tmp_path):
         old.call_all([("ARSET", "a", 0, "x"), ("SELECT", 5), ("VADD", "v", "VALUES", 1, 1, "e")])
         refused = migrate(old, new)
         assert error_code(refused) == "migrate.not_suited"
-        for words in ("type array (1, such as a)", "lacks the module vectorset", "database 5"):
+        for words in (
+            "1 key of type array (such as a)",
+            "not have the vectorset module",
+            "database 5",
+        ):
             assert words in refused.stderr
         assert (old.call("EXISTS", NOTE_KEY), new.call("DBSIZE")) == (0, 0)
         old.call_all([("FLUSHALL",), ("XADD", "s", "IDMP", "producer", "one", "*", "a", "b")])
@@ -93,7 +97,7 @@ def test_a_managed_redis_62_is_copied_with_its_consumer_groups(tmp_path):
     ):
         old.call_all(STREAMS)
         assert "add --copy" in migrate(old, new).stderr
-        assert "cannot refuse writes" in migrate(old, new, "--copy").stdout
+        assert f"cannot make {url(old)} read-only" in migrate(old, new, "--copy").stdout
         assert has_streams(new)
 
 
@@ -119,10 +123,13 @@ class TestTheWayBackToAnOlderRelease:
         old, new = moved
         new.call("HSETEX", "h", "EX", 9000, "FIELDS", 1, "token", "v")
         for options in ((), ("--copy",)):
-            assert "such as h, expire" in migrate(old, new, "--abort", *options).stderr
+            assert (
+                "(such as h) have fields that expire"
+                in migrate(old, new, "--abort", *options).stderr
+            )
         new.call("HPERSIST", "h", "FIELDS", 1, "token")
         refused = migrate(old, new, "--abort")
-        assert "clients have used HPERSIST, HSETEX" in refused.stderr
+        assert "does not support: HPERSIST, HSETEX" in refused.stderr
         assert old.call("HGETALL", "h") == (b"a", b"1")
         advised(refused)
         assert (old.call("HGET", "h", "token"), old.call("SET", "later", 1)) == (b"v", b"OK")
@@ -130,7 +137,7 @@ class TestTheWayBackToAnOlderRelease:
     def test_fails_for_a_write_that_the_preflight_could_not_see(self, moved):
         old, new = moved
         new.call_all([("HSETEX", "h", "FIELDS", 1, "token", "v"), ("CONFIG", "RESETSTAT")])
-        assert "has dropped writes" in migrate(old, new, "--abort").stderr
+        assert "dropped writes from" in migrate(old, new, "--abort").stderr
         assert error_code(migrate(old, new, "--abort")) == "migrate.not_empty"
         assert new.call("HSET", "h", "later", 1) == 1
 
@@ -143,7 +150,7 @@ class TestTheWayBackToAnOlderRelease:
                 back = background.submit(migrate, old, new, "--abort")
                 wait_until(lambda: old.info("stats")["unexpected_error_replies"] != "0", "a drop")
                 old.call("CONFIG", "RESETSTAT")
-            assert "the key h in database 0 has different" in back.result(PATIENCE).stderr
+            assert "the key h in database 0 has a different value" in back.result(PATIENCE).stderr
 
 
 @pytest.mark.slow
@@ -151,7 +158,7 @@ class TestTheWayBackToAnOlderRelease:
     ("mode", "queue", "refusal"),
     [
         (dragonfly.PLAIN, "{mails}", "or with --cluster_mode=emulated"),
-        (dragonfly.EMULATED, "mails", "not enough for bull:mails"),
+        (dragonfly.EMULATED, "mails", "no hash tag: bull:mails"),
         (dragonfly.EMULATED, "{mails}", ""),
     ],
 )
@@ -218,7 +225,7 @@ class TestDragonflyByItsStandIn:
         old, _new, move = servers
         library = "#!lua name=mails\nredis.register_function('f', function() return 1 end)"
         old.call("FUNCTION", "LOAD", library)
-        assert "has functions (mails), and dragonfly" in move().stderr
+        assert "function libraries (mails), which dragonfly" in move().stderr
 
     def test_a_promotion_by_its_operator_is_no_success(self, servers):
         old, new, move = servers
@@ -229,6 +236,6 @@ class TestDragonflyByItsStandIn:
             # If it is promoted before `migrate` polls it, it is simply told to follow again.
             await_polls(new, 10)
             new.call("REPLICAOF", "NO", "ONE")
-            assert "no longer replicates" in moving.result(PATIENCE).stderr
+            assert "stopped replicating" in moving.result(PATIENCE).stderr
         assert move("--copy").returncode == 0
         assert has_streams(new)

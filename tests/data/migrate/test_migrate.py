@@ -1,6 +1,7 @@
 """Moves of a server under BullMQ load, with every job accounted for."""
 
 import json
+import re
 import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -170,10 +171,10 @@ def test_a_managed_server_is_copied_on_request(tmp_path):
     ):
         add_job(old)
         assert "add --copy" in migrate(old, new).stderr
-        assert "cannot refuse writes" in migrate(old, new, "--copy").stdout
+        assert f"cannot make {url(old)} read-only" in migrate(old, new, "--copy").stdout
         assert new.call("LLEN", "bull:mails:wait") == 1
         add_job(new)
-        assert "needs the old server to be empty" in migrate(old, new, "--abort", "--copy").stderr
+        assert "the old server is not empty" in migrate(old, new, "--abort", "--copy").stderr
         old.call("FLUSHALL")
         assert migrate(old, new, "--abort", "--copy").returncode == 0
         assert old.call("LLEN", "bull:mails:wait") == 2
@@ -189,7 +190,9 @@ def test_rollback_from_an_older_release_keeps_old_data_until_done(tmp_path):
         assert migrate(old, new).returncode == 0
         add_job(new)
         backwards = migrate(new, old)
-        assert "--abort\n       takes it back" in backwards.stderr
+        assert re.search(
+            r"roll back that migration:\n +\S*sturdis migrate .* --abort\n", backwards.stderr
+        )
         new.call("CONFIG", "SET", "rdb-key-save-delay", 1_000_000)
         failing = background.submit(migrate, old, new, "--abort")
         wait_until(lambda: "master_sync_in_progress:1" in text(old.call("INFO")), "it receives")
@@ -237,7 +240,7 @@ def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
         ended: list[Reply] = []
 
         def end_a_lock(told: str) -> None:
-            locks = new.call("KEYS", "lock:*") if "keys are copied" in told else ()
+            locks = new.call("KEYS", "lock:*") if "copying keys" in told else ()
             if isinstance(locks, tuple) and locks:
                 ended.append(new.call("DEL", text(locks[0])))  # as the server does in time
 
@@ -255,7 +258,7 @@ def test_functions_are_copied_and_missing_users_named(tmp_path):
         add_job(old)
         answer = migrate(old, new, "--copy")
         assert answer.returncode == 0, answer.stderr
-        assert "the target lacks alice" in answer.stderr
+        assert "missing on the new server: alice" in answer.stderr
         assert new.call("FCALL", "answer", 0) == 42
 
 
@@ -266,7 +269,7 @@ def test_functions_that_the_target_cannot_load_are_refused_before_the_move(tmp_p
         add_job(old)
         refused = migrate(old, new)
         assert "error[migrate.not_suited]" in refused.stderr
-        assert "cannot load the functions of the library mails" in refused.stderr
+        assert "cannot load the function library mails" in refused.stderr
         assert (old.call("EXISTS", NOTE_KEY), new.call("FUNCTION", "LIST")) == (0, ())
 
 
@@ -281,7 +284,7 @@ def test_clients_that_keep_their_address_are_forwarded(tmp_path):
         wait_for_events(log, Done, 50)
         for ending in (signal.SIGKILL, signal.SIGINT):
             with at.open("w") as output, forwarding(old, new, output) as process:
-                wait_until(lambda: "moved " in at.read_text(), "clients are forwarded")
+                wait_until(lambda: "Migrated" in at.read_text(), "clients are forwarded")
                 wait_for_events(log, Done, events_in(log, Done) + 50)
                 process.send_signal(ending)
         assert migrate(old, new, "--abort", "--wait", "60").returncode == 0
@@ -354,7 +357,7 @@ def test_reports_jobs_accepted_by_a_server_that_forgot_the_migration(tmp_path):
             add_job(old)
             again = migrate(old, new)
             assert again.returncode == 1
-            assert "left       1 job that redis://" in again.stdout
+            assert "1 job was added to redis://" in again.stdout
             assert add_job(old).startswith("READONLY")
 
 

@@ -136,19 +136,19 @@ def test_server_restarts_lose_no_job(goal, then, restarted):
 
 def test_a_target_with_data_is_left_alone():
     world = World(target=Server([7]))
-    with pytest.raises(MigrateError, match="the target is not empty"):
+    with pytest.raises(MigrateError, match="the new server is not empty"):
         world.run(Goal.MOVE)
     assert (world.target.writes, world.source.note) == ([7], None)
 
 
 def test_rollback_is_possible_until_confirmed():
     world = World()
-    with pytest.raises(MigrateError, match="no finished move"):
+    with pytest.raises(MigrateError, match="no completed migration"):
         world.run(Goal.CONFIRM)
     assert world.run(Goal.MOVE)
     assert world.run(Goal.CONFIRM)
     assert world.run(Goal.CONFIRM)
-    with pytest.raises(MigrateError, match="no move to continue"):
+    with pytest.raises(MigrateError, match="no migration to resume"):
         world.run(Goal.ABORT)
     assert world.target.writes == world.acknowledged
 
@@ -163,7 +163,7 @@ def test_rolls_back_to_an_emptied_source(loads):
     world = World(loads=loads)
     assert world.run(Goal.MOVE)
     world.restart(Side.SOURCE)
-    with pytest.raises(MigrateError, match="needs the old server to be empty"):
+    with pytest.raises(MigrateError, match="the old server is not empty"):
         world.run(Goal.ABORT)
     world.source = Server()
     assert world.run(Goal.ABORT)
@@ -196,7 +196,7 @@ def test_only_copy_is_never_called_redundant(goal):
 def test_unrelated_replica_is_not_promoted(goal, side):
     world = World()
     world.of(side).role = Role.FOLLOWER
-    with pytest.raises(MigrateError, match="already replicates"):
+    with pytest.raises(MigrateError, match="is already a replica"):
         next_step(goal, world.look())
 
 
@@ -207,6 +207,6 @@ def test_partial_copy_is_not_resumed_after_new_writes():
         Act.COPY, Side.TARGET
     )
     begun = Pair(left, Standing(Role.PRIMARY, copying))
-    with pytest.raises(MigrateError, match="a part of the keys"):
+    with pytest.raises(MigrateError, match="some of the keys"):
         next_step(Goal.MOVE, begun)
     assert next_step(Goal.ABORT, begun) == Step(Act.PROMOTE, Side.SOURCE)

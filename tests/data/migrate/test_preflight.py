@@ -24,13 +24,13 @@ def observed(place: tuple[str, int] = THERE, **fields: str) -> Observed:
     ("survey", "why"),
     [
         (Survey(observed(cluster_enabled="1"), observed()), "cluster mode"),
-        (Survey(observed(HERE), observed()), "would look for itself"),
+        (Survey(observed(HERE), observed()), "would connect to itself"),
         (Survey(observed(redis_version="6.0.20"), observed()), "redis 6.0.20 is too old"),
         (Survey(observed(), observed(redis_version="6.2.14")), "redis 6.2.14 is too old"),
-        (Survey(observed(db20="keys=1"), observed()), "the source uses database 20"),
+        (Survey(observed(db20="keys=1"), observed()), "the old server uses database 20"),
         (
             Survey(observed(db0="keys=1,subexpiry=1"), observed(), asked_to_copy=True),
-            "redis 7.0.15 cannot do that",
+            "redis 7.0.15 does not support",
         ),
     ],
 )
@@ -72,7 +72,7 @@ def test_provider_without_aof_only_warns():
             assert provider.durability in refused.value.do
         else:
             preflight.refuse_unsuited(moving_to(key))
-    assert "only a replica keeps jobs" in " ".join(preflight.warnings(moving_to("elasticache")))
+    assert "only if there is a replica" in " ".join(preflight.warnings(moving_to("elasticache")))
 
 
 def keeping(file: str, save: str, fsync: str) -> tuple[Observed, dict[str, str]]:
@@ -82,7 +82,7 @@ def keeping(file: str, save: str, fsync: str) -> tuple[Observed, dict[str, str]]
 @pytest.mark.parametrize(
     ("before", "after", "why"),
     [
-        (keeping("0", "3600 1", "everysec"), keeping("0", "", "everysec"), "keeps nothing"),
+        (keeping("0", "3600 1", "everysec"), keeping("0", "", "everysec"), "has no persistence"),
         (keeping("1", "", "always"), keeping("1", "", "everysec"), "appendfsync always"),
         (keeping("0", "", "everysec"), keeping("0", "", "everysec"), ""),
         (keeping("0", "3600 1", "always"), keeping("1", "", "everysec"), ""),
@@ -138,8 +138,9 @@ def test_keys_of_a_bundled_module_are_refused_for_a_pod():
     found = Inventory((OtherKeys("ReJSON-RL", 3, "user:1"),))
     with pytest.raises(MigrateError) as refused:
         preflight.refuse_unsuited(Survey(source, pod, inventory=found))
-    assert "(3, such as user:1), and the target lacks the module ReJSON" in refused.value.why
-    assert "load none of the modules" in refused.value.why
+    assert "has 3 keys of type" in refused.value.why
+    assert "(such as user:1), but the new server does not have the ReJSON" in refused.value.why
+    assert "do not load the modules" in refused.value.why
     preflight.refuse_unsuited(Survey(source, replace(pod, modules=REDIS_8), inventory=found))
 
 

@@ -66,7 +66,7 @@ def test_rejects_target_with_data(source, target):
     target.call("SELECT", 3)
     with Link(Address(LOOPBACK, target.port, db=3)) as link:
         link.call("SET", "theirs", 1)
-    require_refused(source, target, "migrate.not_empty", "the target is not empty")
+    require_refused(source, target, "migrate.not_empty", "the new server is not empty")
 
 
 @pytest.mark.parametrize(
@@ -104,9 +104,9 @@ def test_rejects_same_server_under_another_name(source):
 @pytest.mark.parametrize(
     ("setting", "value", "words"),
     [
-        ("maxmemory-policy", "allkeys-lru", "would delete jobs when its memory is full"),
-        ("maxmemory", "100000", "the source uses"),
-        ("replica-serve-stale-data", "no", "would answer no reads once it is closed"),
+        ("maxmemory-policy", "allkeys-lru", "would evict jobs when its memory is full"),
+        ("maxmemory", "100000", "the old server uses"),
+        ("replica-serve-stale-data", "no", "would reject reads"),
     ],
 )
 def test_rejects_worse_or_too_small_target(setting, value, words, source, target):
@@ -121,14 +121,14 @@ def test_rejects_worse_or_too_small_target(setting, value, words, source, target
 def test_rejects_target_that_cannot_process_a_job(source, target):
     target.call("ACL", "SETUSER", "default", "-rpoplpush")
     try:
-        require_refused(source, target, "migrate.not_suited", "a BullMQ job does not run")
+        require_refused(source, target, "migrate.not_suited", "cannot run a BullMQ test job")
     finally:
         target.call("ACL", "SETUSER", "default", "+@all")
 
 
 def test_a_dry_run_runs_no_job(source, target):
     changes = target.info("persistence")["rdb_changes_since_last_save"]
-    assert "a BullMQ job on the new server" in migrate(source, target, "--dry-run").stdout
+    assert "a BullMQ test job on the new server" in migrate(source, target, "--dry-run").stdout
     assert target.info("persistence")["rdb_changes_since_last_save"] == changes
 
 
@@ -154,14 +154,14 @@ def test_rejects_unrelated_replica(options, source, target):
     target.call("REPLICAOF", LOOPBACK, source.port)
     is_up = ("master_link_status", "up")
     wait_until(lambda: is_up in target.info("replication").items(), "it replicates")
-    assert "already replicates the source" in migrate(source, target, *options).stderr
+    assert "already a replica of the old server" in migrate(source, target, *options).stderr
     assert is_up in target.info("replication").items()
 
 
 def test_rejects_concurrent_migration(source, target):
     with Link(Address(LOOPBACK, target.port)) as first:
         first.call("CLIENT", "SETNAME", CLIENT_NAME)
-        require_refused(source, target, "migrate.running", "another run is moving data")
+        require_refused(source, target, "migrate.running", "another migration to or from")
 
 
 def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
@@ -173,7 +173,9 @@ def test_rejects_source_monitored_by_a_sentinel(source, target, tmp_path):
         try:
             clients = functools.partial(source.call, "CLIENT", "LIST")
             wait_until(lambda: b"name=sentinel-" in clients(), "the Sentinel is connected")
-            require_refused(source, target, "migrate.not_suited", "a Sentinel watches the source")
+            require_refused(
+                source, target, "migrate.not_suited", "Sentinel monitors the old server"
+            )
             assert migrate(source, target, "--copy").returncode == 0
             assert source.info("replication")["role"] == "master"
             source.call("DEL", NOTE_KEY)  # for the next test
@@ -193,7 +195,7 @@ def test_rejects_source_that_cannot_buffer_writes(tmp_path):
         old.call("MSET", *(word for key in range(300) for word in (key, key)))
         ended = migrate(old, new)
         assert "error[migrate.not_synced]" in ended.stderr
-        assert "raise client-output-buffer-limit" in ended.stderr
+        assert "increase client-output-buffer-limit" in ended.stderr
         assert old.info("replication")["connected_slaves"] == "0"
         assert migrate(old, new, "--abort").returncode == 0
         assert old.call("SET", "later", 1) == b"OK"
@@ -213,7 +215,7 @@ def test_rejects_user_who_cannot_read_all_keys(tmp_path):
         old.call("SADD", "set", "a")
         ended = migrate(old, new, "--copy", user="weak")
         assert "error[target.not_allowed]" in ended.stderr
-        assert "SSCAN is refused" in ended.stderr
+        assert "rejected SSCAN" in ended.stderr
         assert old.call("SADD", "set", "b") == 1
         assert migrate(old, new, "--abort").returncode == 0
 
@@ -226,7 +228,7 @@ def test_detects_writes_to_the_target_during_the_copy(tmp_path):
 
         def interfere(text: str) -> None:
             told.append(text)
-            if "keys are copied" in text:
+            if "copying keys" in text:
                 new.call("LPUSH", "theirs", 1)
 
         with pytest.raises(MigrateError) as refused:
@@ -247,9 +249,9 @@ def test_ctrl_c_during_the_copy_reopens_the_source(tmp_path):
         sending = threading.Thread(target=os.kill, args=(os.getpid(), signal.SIGINT))
 
         def interrupt(text: str) -> None:
-            if "keys are copied" in text and sending.ident is None:
+            if "copying keys" in text and sending.ident is None:
                 sending.start()  # it comes while replies are read
-            elif text.startswith("20,"):
+            elif text.startswith("copying keys: 20,"):
                 sending.join()
 
         with pytest.raises(KeyboardInterrupt):
@@ -293,7 +295,7 @@ def test_rejects_another_target_during_a_migration(source, target, tmp_path):
         other = third.enter_context(start_server(Path(tmp_path / "third")))
         ended = migrate(source, other)
         assert "error[migrate.running]" in ended.stderr
-        assert f"is being moved to {url(target)}" in ended.stderr
+        assert f"is already being migrated to {url(target)}" in ended.stderr
     assert migrate(source, target, "--abort").returncode == 0
     assert source.call("EXISTS", NOTE_KEY) == 0
 

@@ -107,6 +107,6 @@ def test_killed_run_rolls_back_and_copy_works_both_ways(servers):
     assert "--abort --copy" in sturdis(*command, "--abort").stderr
     back = sturdis(*command, "--abort", "--copy")
     assert back.returncode == 0
-    assert "closed" not in back.stdout
-    assert "cannot refuse writes" in back.stdout
+    assert "is read-only" not in back.stdout
+    assert "warning: cannot make " in back.stdout
     assert old.call("MGET", "before", "since") == (b"1", b"1")

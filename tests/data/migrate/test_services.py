@@ -73,9 +73,9 @@ def test_another_host_is_refused():
 @pytest.mark.parametrize(
     ("service", "new", "why"),
     [
-        ({"selector": {"app": "queue"}}, "other", "leads only to pods there"),
-        ({}, "shop", "it has no selector"),
-        ({"selector": {"app": "queue"}, "clusterIP": "None"}, "shop", "it is headless"),
+        ({"selector": {"app": "queue"}}, "other", "only select pods in that namespace"),
+        ({}, "shop", "has no selector"),
+        ({"selector": {"app": "queue"}, "clusterIP": "None"}, "shop", "is headless"),
     ],
 )
 def test_rejects_service_that_cannot_be_redirected(service, new, why):

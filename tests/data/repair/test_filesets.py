@@ -73,7 +73,7 @@ def test_files_win_over_a_manifest_from_before_the_rewrite():
     assert loaded(find(old, BASE, SECOND)) == [BASE, SECOND]
     found = find(old, FIRST_BASE, FIRST, BASE, SECOND)
     assert loaded(found) == [BASE, SECOND]
-    assert "it leaves out appendonly.aof.2" in found.problem
+    assert "it does not list appendonly.aof.2" in found.problem
 
 
 def test_prefers_intact_base_to_damaged_base():

@@ -11,6 +11,7 @@ from sturdis.data.repair import undo
 from sturdis.data.repair.snapshots import BaseState
 from sturdis.errors import DataError, FormatError
 from sturdis.health.doctor.observe import files as observe_files
+from sturdis.text.pasteable import advice_lines
 from tests import matrix
 from tests.model.rdb import bases
 from tests.model.rdb.damaging import SECTOR
@@ -114,7 +115,7 @@ def test_redis_6_aof_is_refused_until_converted(tmp_path):
     with pytest.raises(DataError) as refusal:
         damaged.repair(data, EMBEDDED)
     assert refusal.value.code == "data.single_file"
-    advice = refusal.value.do.splitlines()[-1].partition("    ")[0]
+    (advice,) = (line for line, is_command in advice_lines(refusal.value.do) if is_command)
     assert f"sturdis repair {data}" in advice
     subprocess.run(["sh", "-ec", advice.partition(" && sturdis")[0]], check=True)
     assert damaged.repair(data, EMBEDDED).plan.keys_after == {0: 3}
@@ -243,7 +244,7 @@ def test_the_marker_of_a_newer_sturdis_is_refused_and_stays(place, tmp_path):
     (data / place).write_text('{"format": 2, "keep": ["another", "shape"]}')
     before = damaged.contents(tmp_path)
     for act in (lambda: damaged.repair(data, EMBEDDED), lambda: undone(data)):
-        with pytest.raises(FormatError, match="newer Sturdis"):
+        with pytest.raises(FormatError, match="newer version of Sturdis"):
             act()
     assert damaged.contents(tmp_path) == before
 

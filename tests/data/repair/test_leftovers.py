@@ -42,7 +42,9 @@ def test_omits_increments_older_than_an_omitted_one():
 def test_uncertain_increment_is_kept_and_reported(one):
     kept, undecided = found(one, NEW, UNKNOWN)
     assert kept == NAMES
-    assert undecided == (f"{NAMES[0]}: kept, although the base may already contain it",)
+    assert undecided == (
+        f"{NAMES[0]} is kept, although the base file may already contain its writes",
+    )
 
 
 def test_keeps_increments_after_one_newer_than_the_base():

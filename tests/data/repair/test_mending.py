@@ -51,7 +51,7 @@ def test_pop_of_an_unknown_job_is_dropped_and_reported():
     assert b"RPOPLPUSH" not in written(mended, text)
     (note,) = mended.notes
     assert note.offset == len(HEAD + LOST)
-    assert "which job it popped" in note.why
+    assert "the job that it popped" in note.why
 
 
 def test_ignores_lists_only_named_like_queue_keys():
@@ -98,7 +98,9 @@ def test_units_of_unknown_database_are_dropped_and_reported():
     lost = text[: -len(add(4))] + other
     mended = mend(lost)
     assert command(b"SET", b"new", b"v") not in written(mended, lost)
-    assert {note.why for note in mended.notes} == {"its database is not known: SELECT was lost"}
+    assert {note.why for note in mended.notes} == {
+        "its database is unknown, because the SELECT command was lost"
+    }
 
 
 @pytest.mark.parametrize("odd", [b"q", b"\xb2", b"-"])

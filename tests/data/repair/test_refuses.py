@@ -80,7 +80,7 @@ def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_pa
     asked = sturdis("repair", str(data), *options)
     assert f"sturdis repair {data} {' '.join(options)} --yes" in asked.stderr
     done = sturdis("repair", str(data), *options, "--yes")
-    assert f"next     sturdis up --data {data} --server embedded\n" in done.stdout
+    assert f"\n  sturdis up --data {data} --server embedded\n" in done.stdout
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ def test_rejects_folder_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
         answer = sturdis("repair", str(tmp_path / "data"), "--yes")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert "why: process " in answer.stderr
+    assert "Reason: a server (process " in answer.stderr
 
 
 def test_rejects_unreadable_folder(data):

@@ -215,7 +215,7 @@ def test_intact_folder_is_untouched(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
     before = {one: one.stat() for one in data.rglob("*") if one.is_file()}
     answer = sturdis("repair", str(data))
-    assert (answer.returncode, answer.stdout.split(" in ")[0]) == (0, "nothing to repair")
+    assert (answer.returncode, answer.stdout.split(" in ")[0]) == (0, "Nothing to repair")
     after = {one: one.stat() for one in data.rglob("*") if one.is_file()}
     assert {one: (stat.st_mtime_ns, stat.st_ino) for one, stat in before.items()} == {
         one: (stat.st_mtime_ns, stat.st_ino) for one, stat in after.items()
@@ -229,8 +229,8 @@ def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
     before = damaged.contents(tmp_path)
     answer = sturdis("repair", str(data), "--dry-run")
     assert answer.returncode == 0
-    assert "transactions after the damage are kept" in answer.stdout
-    assert "wait                     6       4" in answer.stdout
+    assert "transactions found after the damage" in answer.stdout
+    assert ["wait", "6", "4"] in map(str.split, answer.stdout.splitlines())
     assert "after processing the command 'exec' (4 times)" in answer.stdout
     assert damaged.contents(tmp_path) == before
 
@@ -276,7 +276,7 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
         tmp_path / "data", server, HEAD + damaged.broken(lost, 0) + late + back
     )  # fmt: skip
     plan = damaged.repair(data, server).plan
-    assert plan.undecided == ("bull:mails:7: its data is lost",)
+    assert plan.undecided == ("bull:mails:7: the job's data was lost",)
     assert plan.after["bull:mails"] == {"orphaned": 1, "wait": 7}
 
 
@@ -316,7 +316,7 @@ def test_rebuilt_manifest_omits_increment_already_in_the_base(server, tmp_path):
     second.write_bytes(re.sub(rb"#TS:[0-9]+", b"#TS:1700000000", before))
     (data / MANIFEST).unlink()
     plan = damaged.repair(data, server).plan
-    assert f"left out, as the base is newer: {second.name}" in plan.manifest
+    assert f"skipping {second.name}, because the base file is newer" in plan.manifest
     with start_server(data, *words, server=server) as life:
         assert life.call("LRANGE", "list", 0, -1) == (b"old", b"new")
 
@@ -330,7 +330,7 @@ def test_reports_increment_that_may_be_in_the_base(server, tmp_path):
     (data / PARTS / "appendonly.aof.3.incr.aof").write_bytes(b"")
     (data / MANIFEST).unlink()
     (told,) = damaged.told(data, "--dry-run")["undecided"]
-    assert told.startswith("appendonly.aof.2.incr.aof: kept, although the base may")
+    assert told.startswith("appendonly.aof.2.incr.aof is kept, although the base file may")
 
 
 @pytest.mark.parametrize("server", ONE)
@@ -351,5 +351,5 @@ def test_the_count_of_lost_jobs_is_a_lower_bound(server, tmp_path):
     text = SELECT + add(1) + add(2)[:-30] + bytes(30 + len(add(3))) + add(4)
     data = damaged.folder(tmp_path / "data", server, text)
     plan = sturdis("repair", str(data), "--dry-run", "--server", server).stdout
-    assert "bull:mails: at least 1 jobs" in plan
-    assert "bull:mails: 1 if truncated, 2 repaired" in plan
+    assert "bull:mails: at least 1 job is lost" in plan
+    assert ["jobs", "in", "bull:mails", "1", "2"] in map(str.split, plan.splitlines())

@@ -73,7 +73,7 @@ def test_implausible_id_is_reported_and_ignored():
     ):
         assert commands(found) == [f"INCRBY id {SPARE_IDS}"]
         (told,) = found.undecided
-        assert told.startswith(f"bull:mails: the number {beyond} is named as an id")
+        assert told.startswith(f"bull:mails: the ID counter is not raised above job ID {beyond},")
     found = resolved(queue(5), lost=b"bull:mails:%d\r\n" % below)
     assert (commands(found), found.undecided) == ([f"INCRBY id {below - 5 + SPARE_IDS}"], ())
 
@@ -94,7 +94,7 @@ def test_finished_job_stays_finished(finished, pending, told):
     found = resolved(queue(**{finished: "a", pending: "a"}), {"a": JobLastSeen(told, b"7")})
     removal = "ZREM delayed a" if pending == "delayed" else f"LREM {pending} 1 a"
     assert commands(found)[:-1] == [removal]
-    assert found.undecided[0].startswith(f"bull:mails:a: it stays in {finished}")
+    assert found.undecided[0].startswith(f"bull:mails:a: the job stays in {finished}")
 
 
 def test_removes_duplicate_list_entry():
@@ -129,7 +129,7 @@ def test_marker_is_not_a_job():
 def test_job_without_payload_reaches_no_worker():
     found = resolved(queue(wait="a", without="a"))
     assert commands(found)[:-1] == ["LREM wait 1 a"]
-    assert found.undecided == ("bull:mails:a: its data is lost",)
+    assert found.undecided == ("bull:mails:a: the job's data was lost",)
 
 
 def test_unstarted_orphan_becomes_waiting():

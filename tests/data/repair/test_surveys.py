@@ -18,7 +18,9 @@ def test_job_in_one_state_is_not_damage():
 
 
 def test_reports_id_that_would_be_reused():
-    assert list(survey(b"7", b"8").taken()) == ["the next new job would overwrite bull:mails:8"]
+    assert list(survey(b"7", b"8").taken()) == [
+        "the next job to be added would overwrite bull:mails:8"
+    ]
     assert list(survey(b"7", b"90001").taken()) == []
 
 

@@ -33,12 +33,12 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     assert damaged.repair(data, EMBEDDED).done
     repaired = of_server(data)
     answer = undo(data)
-    assert (answer.returncode, answer.stdout.split()[0]) == (0, "undone"), answer
+    assert (answer.returncode, answer.stdout.split()[0]) == (0, "Restored"), answer
     assert of_server(data) == before
     (kept,) = tmp_path.glob("data.before-undo-*")
     assert of_server(kept) == repaired
     again = undo(data)
-    assert (again.returncode, again.stdout.split(" in ")[0]) == (0, "nothing to undo")
+    assert (again.returncode, again.stdout.split(":")[0]) == (0, "Nothing to undo")
     assert of_server(data) == before
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 

@@ -34,7 +34,7 @@ def test_unknown_command_is_kept_but_unproven(server, tmp_path):
     before = damaged.contents(tmp_path)
     answer = sturdis("repair", str(data), "--yes", "--server", server)
     assert (answer.returncode, error_code(answer)) == (11, "data.not_proven")
-    assert "command 'JSON.SET'" in answer.stderr.partition("why: ")[2]
+    assert "command 'JSON.SET'" in answer.stderr.partition("Reason: ")[2]
     assert damaged.contents(tmp_path) == before
 
 
@@ -166,7 +166,7 @@ def test_backup_mismatch_aborts_the_repair(tmp_path):
     before = damaged.contents(data)
     words = [sys.executable, "-c", SPOILED, str(data), EMBEDDED, INCREMENT]
     answer = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert "differs from its source" in answer.stderr
+    assert "does not match the original file" in answer.stderr
     require_only(data)
     assert before.items() <= damaged.contents(data).items()
 

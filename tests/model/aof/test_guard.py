@@ -25,7 +25,7 @@ def test_truncates_only_interrupted_writes(scan):
     elif scan.tail is Tail.CORRUPT or scan.excess > MAX_CUT:
         with pytest.raises(DataError) as refused:
             guard.decide("incr", scan, last=True)
-        assert f" && truncate -c -s {scan.safe_end} incr`" in refused.value.do
+        assert f" && truncate -c -s {scan.safe_end} incr\n" in refused.value.do
     else:
         cut = guard.decide("incr", scan, last=True)
         assert cut == CutTail("incr", scan.safe_end, scan.excess, scan.tail)

@@ -77,7 +77,7 @@ def test_parses_all_forms_that_servers_accept(text):
         (b"", 1, "empty"),
         (b"\n", 1, "pairs"),
         (LINE + b"\n", 2, "pairs"),
-        (LINE.strip(), 1, "cut off"),
+        (LINE.strip(), 1, "truncated"),
         (LINE.replace(b"\n", b"\0\n"), 1, "zero byte"),
         (LINE.replace(b"\n", b" x " + b"y" * 1024 + b"\n"), 1, "longer than 1024"),
         (b"#" * 1024 + b"the rest is read as a line\n", 2, "pairs"),
@@ -93,10 +93,10 @@ def test_parses_all_forms_that_servers_accept(text):
         (b"file a seq 0 type i\n", 1, "seq"),
         (b"file a seq one type i\n", 1, "seq"),
         (b"file a seq +-1 type i\n", 1, "seq"),
-        (b"file a seq -1 type i\n", 1, "falls"),
+        (b"file a seq -1 type i\n", 1, "out of order"),
         (b"file a seq 1 type x\n", 1, "type"),
-        (LINE + LINE, 2, "falls: 1 after 1"),
-        (b"file a seq 1 type b\nfile b seq 2 type b\n", 2, "second base"),
+        (LINE + LINE, 2, "seq 1 comes after 1"),
+        (b"file a seq 1 type b\nfile b seq 2 type b\n", 2, "only one base"),
     ],
 )  # fmt: skip
 def test_rejects_invalid_manifest_with_line_number(text, line, problem):

@@ -62,14 +62,14 @@ def test_an_unknown_type_is_not_called_damaged(server):
     unknown = data[:-9] + b"\x40\x03key" + data[-9:-8] + bytes(8)
     verdict = verify(unknown)
     assert verdict.intact
-    assert verdict.unchecked == f"it holds a record of the unknown type 64 at byte {len(data) - 9}"
+    assert verdict.unchecked == f"it contains a record of unknown type 64 at byte {len(data) - 9}"
 
 
 @pytest.mark.parametrize("server", ONE)
 @pytest.mark.parametrize("behind", [b"\0" * 100, b"rubbish"])
 def test_reports_trailing_garbage(server, behind):
     data = bases.write(server).jobs
-    assert verify(data + behind).problem.endswith("data follows the end of the RDB")
+    assert verify(data + behind).problem.endswith("unexpected data after the end of the RDB")
 
 
 def test_rejects_non_rdb_files():

@@ -78,7 +78,7 @@ def test_a_real_server_loads_the_handmade_record(name, server):
 def test_a_hash_whose_template_is_lost_is_a_loss():
     data = rdb(b"REDIS0015", SELECT_0, jobs(range(9)), RECORDS["32"][2], jobs(range(10, 20)))
     (loss,) = salvage(data).losses
-    assert (loss.keys[-1], loss.why) == (b"k", "the template of the hash is lost")
+    assert (loss.keys[-1], loss.why) == (b"k", "the hash's template is missing")
 
 
 @pytest.mark.parametrize("version", [1, 2, 3, 4])

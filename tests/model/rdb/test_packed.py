@@ -34,7 +34,7 @@ def test_literals_and_references_are_decompressed(parts):
             for _ in range(length):  # byte by byte: a reference may overlap itself
                 plain += plain[-distance:][:1]
     assert lzf.decompress(data, len(plain)) == plain
-    with pytest.raises(ValueError, match="another size"):
+    with pytest.raises(ValueError, match="size mismatch"):
         lzf.decompress(data, len(plain) + 1)
 
 

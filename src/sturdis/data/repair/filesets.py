@@ -222,7 +222,7 @@ def _by_manifest(manifest: Manifest, files: Collection[bytes]) -> FileSet:
     return FileSet(
         None if base_lost else base,
         tuple(present),
-        f"missing files: {', '.join(names)}" if names else "",
+        f"missing: {', '.join(names)}" if names else "",
         base_lost,
         gaps - {b""},
     )

@@ -35,6 +35,7 @@ from sturdis.model.render.objects import ClusterDeployment
 from sturdis.model.spec import Spec
 from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest
+from sturdis.text.units import capitalized
 
 NAME = 8
 """How many characters of a run's name go into the names of its pods."""
@@ -140,7 +141,7 @@ class ClusterDrillTarget:
             try:
                 self.refuse_unmarked(scenario)
             except DrillError as error:
-                missing.append(f"{error.what}: {error.why}; {error.do}")
+                missing.append(f"{error.what}: {error.why}. {capitalized(error.do)}")
         return missing
 
     @contextmanager
