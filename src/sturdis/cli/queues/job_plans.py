@@ -1,0 +1,134 @@
+"""How `sturdis queues retry`, `remove` and `promote` print their plans and results."""
+
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from sturdis.cli.shared import screen
+from sturdis.model.bullmq.text import escaped
+from sturdis.text.units import counted, listed, printable, shortened
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from sturdis.queues.change_rules import Plan
+    from sturdis.queues.find import Unevaluated
+
+STATES = (
+    "waiting",
+    "prioritized",
+    "delayed",
+    "failed",
+    "completed",
+    "active",
+    "waiting-children",
+    "paused",
+)
+"""States that can be searched."""
+
+REMOVABLE = STATES[:5]
+
+CHANGEABLE = {"retry": ("failed", "completed"), "promote": ("delayed",), "remove": REMOVABLE}
+"""The states that --state can name, for each task."""
+
+DONE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
+
+REASONS = 5
+"""Maximum number of errors, or of example job ids, that a plan lists."""
+
+
+def unevaluated_text(unevaluated: "Unevaluated") -> str:
+    """Return how many jobs could not be evaluated, and the first of them; empty if none."""
+    from sturdis.model.replies import text
+
+    if not unevaluated.reasons:
+        return ""
+    first = islice(unevaluated.reasons.items(), REASONS)
+    jobs = counted(len(unevaluated.reasons), "job")
+    return screen.lines(
+        screen.paragraph(f"Skipped {jobs} that could not be checked against the filters:"),
+        screen.bullets(
+            f"job {printable(text(job))}: {shortened(escaped(why))}" for job, why in first
+        ),
+    )
+
+
+def _stayed_table(title: str, stayed: Mapping[bytes, str]) -> str:
+    """Return a row for each reason why jobs stay unchanged, with example ids; empty if none do."""
+    ids: dict[str, list[str]] = {}
+    for job, why in stayed.items():
+        ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
+    rows = ((f"{len(jobs):,}", why, listed(jobs, REASONS)) for why, jobs in ids.items())
+    table = screen.table(("jobs", "reason", "job IDs"), rows, right={"jobs"}, indent=screen.INDENT)
+    return table and screen.lines(screen.paragraph(title), table)
+
+
+def plan_text(plan: "Plan", file: "Path | None") -> str:
+    """Return what will be changed, what will be skipped, and where the jobs are saved."""
+    reasons = plan.selected.reasons
+    common = reasons.most_common(REASONS)
+    errors = [(f"{times:,}", printable(reason)) for reason, times in common]
+    if others := reasons.total() - sum(times for _reason, times in common):
+        errors.append((f"{others:,}", "(other errors)"))
+    return screen.sections(
+        screen.headline(_plan_headline(plan)),
+        screen.table(("jobs", "error"), errors, right={"jobs"}),
+        _stayed_table(f"{counted(len(plan.stayed), 'job')} will be skipped:", plan.stayed),
+        unevaluated_text(plan.unevaluated),
+        screen.lines(*map(screen.paragraph, _plan_notes(plan, file))),
+    )
+
+
+def _plan_headline(plan: "Plan") -> str:
+    states = {state: len(places) for state, places in plan.selected.places.items()}
+    if not plan.selected.count:
+        cause = "" if plan.stayed else ": no matching jobs found"
+        return f"Nothing to {plan.action} in {plan.queue}{cause}"
+    if len(states) == 1:
+        jobs = counted(plan.selected.count, f"{next(iter(states))} job")
+    else:
+        by_state = ", ".join(f"{number:,} {state}" for state, number in states.items())
+        jobs = f"{counted(plan.selected.count, 'job')} ({by_state})"
+    return f"{jobs} in {plan.queue} will be {DONE[plan.action]}"
+
+
+def _plan_notes(plan: "Plan", file: "Path | None") -> Iterator[str]:
+    from sturdis.queues import change_rules
+
+    if not (plan.selected.count or plan.stayed):
+        yield _searched_text(plan)
+    elif "waiting" in plan.states and "prioritized" not in plan.states:
+        # The table of queues counts them as waiting.
+        yield "Prioritized jobs were not searched. To include them, add --state prioritized."
+    if plan.resets_attempts and plan.selected.count:
+        yield "The attempt counters will be reset."
+    if plan.skipped:
+        yield f"Skipped: {change_rules.described(plan.skipped)}."
+    if file:
+        yield f"The jobs will be saved to {file} first."
+
+
+def _searched_text(plan: "Plan") -> str:
+    searched = f"Only {', '.join(plan.states)} jobs were searched."
+    if others := [state for state in CHANGEABLE[plan.action] if state not in plan.states]:
+        options = " ".join(f"--state {state}" for state in others)
+        return f"{searched} To search other states, add {'any of ' * (len(others) > 1)}{options}."
+    return f"{searched} Jobs in other states cannot be {DONE[plan.action]}."
+
+
+def result_text(plan: "Plan", changed: int, stayed: Mapping[bytes, str]) -> str:
+    """Return how many jobs were changed, and how many were skipped."""
+    others = {
+        "did not exist or did not match": len(plan.skipped),
+        "could not be checked against the filters": len(plan.unevaluated.reasons),
+    }
+    result = f"{DONE[plan.action].capitalize()} {counted(changed, 'job')} in {plan.queue}"
+    return screen.lines(
+        screen.headline(result, "green" if changed else "yellow"),
+        *(
+            screen.paragraph(f"Skipped {counted(number, 'job')} that {why}.")
+            for why, number in others.items()
+            if number
+        ),
+        _stayed_table(f"Skipped {counted(len(stayed), 'job')}:", stayed),
+    )
