@@ -9,7 +9,7 @@ from sturdis.data.migrate.observed import Observed
 from sturdis.model import replies, servers
 from sturdis.model.facts import Unseen
 from sturdis.model.servers import DATABASES
-from sturdis.text.units import capitalized, counted, listed
+from sturdis.text.units import counted, listed
 
 MODULE_OF_TYPE = {
     "CMSk-TYPE": "bf",
@@ -65,8 +65,7 @@ class Transfer(Struct, frozen=True):
 
 def combined_advice(remedies: Iterable[str]) -> str:
     """Return several remedies as the `do` text of one error, each starting on a new line."""
-    first, *later = remedies
-    return "\n".join((first, *map(capitalized, later)))
+    return "\nAlso ".join(remedies)
 
 
 def objections(transfer: Transfer) -> Iterator[tuple[str, str]]:

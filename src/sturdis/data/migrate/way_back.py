@@ -33,13 +33,13 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
     )
     if objections := tuple(compatibility.objections(transfer)):
         stay = (
-            f"or stay on the new server, and confirm the migration:\n  {note.command('--confirm')}"
+            f"Or stay on the new server, and confirm the migration:\n  {note.command('--confirm')}"
         )
         raise MigrateError(
             "migrate.not_suited",
             "the old server cannot store the new server's current data, so nothing was changed",
             why="\n".join(why for why, _do in objections),
-            do=compatibility.combined_advice((*(do for _why, do in objections), stay)),
+            do=compatibility.combined_advice(do for _why, do in objections) + f"\n{stay}",
         )
     source = seen.source
     reloads = source.can_replace and (source.can_load or source.may_overwrite)
