@@ -97,7 +97,8 @@ def project(tmp_path):
 
 
 def advice(done):
-    return re.search(r"(?m)^do: +(.*)", done.stderr)[1]
+    """Return the command that an error of the launcher, or of Sturdis itself, suggests."""
+    return re.search(r"(?m)^(?:do: +|  Fix:.*\n    )(.*)", done.stderr)[1]
 
 
 @pytest.mark.slow

@@ -112,6 +112,16 @@ def changed(told: dict[str, Any]) -> dict[str, str]:
     return {one["object"]: one["action"] for one in told["steps"] if one["action"] not in same}
 
 
+def commands_in(advice: str) -> list[str]:
+    """Return the commands in the advice of an error: each is indented, on a line of its own."""
+    return [line.strip() for line in advice.splitlines() if line.startswith("  ")]
+
+
+def plan_rows(printed: str) -> list[str]:
+    """Return the lines of a plan, with a single space between the columns."""
+    return [" ".join(line.split()) for line in printed.splitlines()]
+
+
 def typed(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
     """Run a command line in a shell, as someone does who copies it."""
     found = clusters.find()

@@ -88,7 +88,7 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
     assert (grown["done"], grown["podRanOn"], grown["downtime"]) == (True, True, None)
     claims = deployed.get("pvc")["items"]
     assert [claim["status"]["capacity"]["storage"] for claim in claims] == ["2Gi"] * 3
-    assert "nothing to change" in deployed.sturdis("apply", "--yes").stderr
+    assert "Nothing to change" in deployed.sturdis("apply", "--yes").stderr
 
 
 @pytest.mark.xdist_group("address")

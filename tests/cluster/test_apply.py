@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed, typed
+from tests.cluster.applying import Applying, changed, commands_in, plan_rows, typed
 
 LIMIT = "spec.template.spec.containers[redis].resources.limits.memory"
 KEYS = ("password", "exporter-password", "sturdis-password")
@@ -28,7 +28,7 @@ def test_apply_deploys_and_is_idempotent(applying):
     assert applying.redis("ping") == "PONG"
     again = applying.apply()
     assert (changed(again), again["serves"]) == ({}, True)
-    assert "nothing to change" in applying.run().stderr  # and so nobody is asked
+    assert "Nothing to change" in applying.run().stderr  # and so nobody is asked
 
 
 def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
@@ -50,7 +50,7 @@ def test_a_change_is_shown_rolls_the_pod_and_keeps_the_data(applying):
 def test_without_a_terminal_only_changes_require_confirmation(applying):
     made = applying.run()
     assert made.returncode == 0, made.stderr
-    assert "create     statefulset/redis" in made.stderr
+    assert "create statefulset/redis" in plan_rows(made.stderr)
     applying.spec(memory={"limit": "192Mi"})
     done = applying.run()
     assert done.returncode == 2
@@ -84,8 +84,9 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
     files = [f"--from-file={key}={applying.folder / key}" for key in KEYS]
     applying.kubectl("create", "secret", "generic", "redis-access", *files[:2])
     incomplete, before = applying.refused(), applying.get("secret", "redis-access")["data"]
-    assert "lacks sturdis-password" in incomplete["what"]
-    assert typed(incomplete["do"], applying.folder).returncode == 0
+    assert "is missing the key sturdis-password" in incomplete["what"]
+    (command,) = commands_in(incomplete["do"])
+    assert typed(command, applying.folder).returncode == 0
     assert applying.get("secret", "redis-access")["data"].items() > before.items()
     done = applying.run("--yes")
     assert done.returncode == 0, done.stderr
@@ -97,9 +98,9 @@ def test_a_deployment_with_passwords_serves_and_shows_none(applying):
 
 
 def test_interrupted_wait_keeps_the_change_and_gives_a_next_step(applying):
-    status, told = applying.interrupted("create configmap/redis-dashboard")
+    status, told = applying.interrupted("Done: create configmap/redis-dashboard")
     assert status == 130
-    assert "everything is applied" in told
+    assert "All changes were applied" in told
     assert "get pods,pvc,events" in told
     assert changed(applying.apply()) == {}
 

@@ -9,7 +9,7 @@ from sturdis.deploy.apply import run
 from sturdis.deploy.apply.plan import Step
 from sturdis.model.target import ClusterRequest
 from tests.cluster import pods
-from tests.cluster.applying import REDIS, Applying, changed
+from tests.cluster.applying import REDIS, Applying, changed, plan_rows
 from tests.support.servers import wait_until
 
 ARGUMENTS = ("--appendonly", "yes", "--appendfsync", "everysec", "--maxmemory-policy", "noeviction")
@@ -77,8 +77,9 @@ def test_adopts_statefulset_with_claim_and_data(applying):
     grow(applying)
     claim = applying.get("pvc", "data-redis-0")["metadata"]["uid"]
     shown = applying.run("--dry-run", "--adopt").stdout
-    assert "re-create  statefulset/redis: selector, serviceName, podManagementPolicy" in shown
-    assert "its pod keeps running" in shown
+    recreated = "re-create statefulset/redis selector, serviceName, podManagementPolicy"
+    assert any(row.startswith(recreated) for row in plan_rows(shown))
+    assert "the pod keeps running" in shown
     assert "--appendonly" not in shown  # what others wrote may hold a password
     told = changed(applying.apply("--adopt"))
     assert (told["pod/redis-0"], told["statefulset/redis"]) == ("label", "re-create")
@@ -142,10 +143,10 @@ def test_ctrl_c_names_the_step_and_how_to_resume(applying):
     def is_deleted() -> bool:
         return "deletionTimestamp" in applying.get("service", "redis")["metadata"]
 
-    done = "done      create configmap/redis-config"
+    done = "Done: create configmap/redis-config"
     status, told = applying.interrupted(done, "--adopt", until=is_deleted)
     assert status == 130, told
-    assert "interrupted during re-create service/redis" in told
+    assert 'Interrupted during the step "re-create service/redis"' in told
     spec = applying.folder / "sturdis.yaml"
     assert f"sturdis apply --context {applying.cluster.context} --spec {spec} --adopt\n" in told
     applying.kubectl("patch", "service", "redis", '--patch={"metadata": {"finalizers": null}}')
@@ -157,7 +158,7 @@ def test_claim_of_another_name_must_be_in_the_spec(applying):
     by_hand(applying, volume="redis-data")
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.claim"
-    assert "redis-data-redis-0; ours is data-redis-0" in error["why"]
+    assert "redis-data-redis-0, but the new server uses data-redis-0" in error["why"]
     assert "storage: {existingClaim: redis-data-redis-0, size: 1Gi}" in error["do"]
     assert applying.redis("get", "kept") == "yes"
 
@@ -226,7 +227,7 @@ def test_bare_pod_without_a_claim_is_not_offered_for_adoption(applying, words):
     applying.cluster.wait_ready(applying.namespace, "redis-0")
     error = applying.refused(*words)
     assert error["code"] == "cluster.claim"
-    assert "in no claim" in error["why"]
+    assert "not in a PVC" in error["why"]
     assert "--adopt" not in error["do"]
     assert not applying.get("pod", "redis-0")["metadata"].get("labels")
 

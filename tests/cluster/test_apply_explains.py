@@ -1,5 +1,6 @@
 """What `apply` says of a deployment that does not come to serve."""
 
+import re
 import uuid
 
 import pytest
@@ -36,7 +37,7 @@ def test_unprovisioned_claim_names_the_provisioner(applying):
         error = explained(applying)
     finally:
         applying.cluster.kubectl("delete", "storageclass", name)
-    assert "claim data-redis-0 is waiting for a volume" in error["why"]
+    assert "PVC data-redis-0 is waiting for a volume" in error["why"]
     assert "silent.test/none" in error["why"]
     assert name in error["do"]
 
@@ -44,10 +45,7 @@ def test_unprovisioned_claim_names_the_provisioner(applying):
 def test_pull_failure_quotes_the_registry(applying):
     applying.spec(engine={"image": "registry.invalid/redis:8.0.99"})
     error = explained(applying)
-    assert (
-        "the image registry.invalid/redis:8.0.99 of container redis cannot be pulled"
-        in error["why"]
-    )
+    assert "cannot pull the image registry.invalid/redis:8.0.99 for container redis" in error["why"]
     assert "registry.invalid" in error["why"]
 
 
@@ -102,8 +100,8 @@ def test_explains_crash_loop_from_a_damaged_file(applying):
     applying.kubectl("delete", "pod", "redis-0", "--grace-period=0", "--force")
     error = applying.refused(wait="25")
     assert error["code"] == "cluster.not_serving"
-    assert "container redis exited with status" in error["why"]
-    assert "restarts so far" in error["why"]
+    assert "container redis exited with code" in error["why"]
+    assert re.search(r"\d+ restarts? so far", error["why"])
     assert error["do"]
 
 
@@ -111,7 +109,7 @@ def test_explains_crash_loop_from_a_damaged_file(applying):
 def test_reports_tools_image_pull_failure_early(applying):
     image = "registry.invalid/sturdis:1"
     applying.spec(archive={"store": "s3://jobs/redis"}, tools={"image": image})
-    not_pulled = f"the image {image} of container archive cannot be pulled"
+    not_pulled = f"cannot pull the image {image} for container archive"
     error = applying.refused(wait="60")
     if "the server was not created" in error["what"]:  # else the node was too slow to say
         assert not_pulled in error["what"]
@@ -123,5 +121,5 @@ def test_reports_tools_image_pull_failure_early(applying):
     assert applying.run("--yes", wait="0").returncode == 0  # as Argo CD or Helm would
     wait_until(is_waiting, "the server asks for its archive", seconds=180, every=1)
     error = explained(applying)
-    assert "pod redis-0 waits for the archiver" in error["why"]
+    assert "pod redis-0 is waiting for the backup pod" in error["why"]
     assert not_pulled in error["why"]

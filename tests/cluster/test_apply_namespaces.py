@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.cluster.applying import Applying, changed
+from tests.cluster.applying import Applying, changed, commands_in, plan_rows
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
 from tests.support.servers import wait_until
@@ -40,7 +40,7 @@ def test_applies_without_permission_to_change_the_namespace(applying):
     (kept,) = (one for one in told["steps"] if one["action"] == "keep")
     assert kept["object"] == f"namespace/{applying.namespace}"
     assert "enforce" in kept["note"]
-    assert "you have no right to change it" in kept["note"]
+    assert "no permission to change it" in kept["note"]
 
 
 @pytest.fixture
@@ -80,7 +80,8 @@ def test_policy_of_another_namespace_does_not_block_apply(applying, strict):
     name = applying.namespace[:40]
     applying.spec(name=name, **PLAIN)
     wait_until(lambda: strict in applying.run("--dry-run").stdout, "the policy is enforced")
-    assert f"create     statefulset/{name}: no dry run" in applying.run("--dry-run").stdout
+    rows = plan_rows(applying.run("--dry-run").stdout)
+    assert any(row.startswith(f"create statefulset/{name} not validated") for row in rows)
     told = applying.apply()
     assert told["serves"]
     assert changed(applying.apply()) == {}
@@ -108,6 +109,5 @@ def test_reports_missing_namespace_without_permission_to_read_it(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.not_found"
     assert error["what"].startswith(f"namespace {applying.namespace} does not exist")
-    assert error["do"].startswith(
-        f"kubectl --context {LIMITED} create namespace {applying.namespace}"
-    )
+    (command,) = commands_in(error["do"])
+    assert command.startswith(f"kubectl --context {LIMITED} create namespace {applying.namespace}")

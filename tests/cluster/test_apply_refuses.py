@@ -7,7 +7,7 @@ import pytest
 import yaml
 
 from sturdis.model.render import objects, yamltext
-from tests.cluster.applying import Applying, changed
+from tests.cluster.applying import Applying, changed, commands_in
 from tests.cluster.deployments import grant
 from tests.cluster.machine.places import LIMITED
 from tests.support.servers import wait_until
@@ -36,7 +36,7 @@ def test_unknown_context_gets_a_suggestion(applying):
     context = applying.cluster.context
     error = applying.refused(context=f"{context}x")
     assert error["code"] == "cluster.unknown_context"
-    assert f"did you mean {context}?" in error["why"]
+    assert f"pass --context {context}" in error["do"]
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_rejects_untrusted_certificate(applying):
 def test_names_missing_permission(applying):
     error = applying.refused(context=LIMITED)
     assert error["code"] == "cluster.forbidden"
-    assert "may not get" in error["what"]
+    assert "do not have permission to get" in error["what"]
     kinds = ("configmaps", "services", "statefulsets", "pods", "persistentvolumeclaims")
     everything = {kind: ["get", "list", "watch", "create", "patch"] for kind in kinds}
     everything["statefulsets"] = ["get", "list", "watch", "patch"]
@@ -87,14 +87,14 @@ def test_names_missing_permission(applying):
     )
     error = applying.refused(context=LIMITED)
     assert error["what"].endswith(
-        f"may not create statefulsets.apps in namespace {applying.namespace}"
+        f"do not have permission to create statefulsets.apps in namespace {applying.namespace}"
     )
     assert is_empty(applying)
     everything["statefulsets"].append("create")
     grant(applying.cluster, applying.namespace, LIMITED, everything)
     told = applying.apply(context=LIMITED)
     assert told["serves"]
-    assert any("without the right to watch events" in one for one in told["warnings"])
+    assert any("without permission to watch events" in one for one in told["warnings"])
 
 
 def foreign_service(applying: Applying, **meta: object) -> None:
@@ -113,10 +113,10 @@ def test_foreign_service_is_untouched(applying):
     foreign_service(applying)
     error = applying.refused()
     assert error["code"] == "cluster.foreign"
-    assert "service/redis (by kubectl-client-side-apply)" in error["why"]
+    assert "service/redis (managed by kubectl-client-side-apply)" in error["why"]
     spec = applying.folder / "sturdis.yaml"
     named = f"--context {applying.cluster.context} --spec {spec}"
-    assert error["do"].startswith(f"sturdis apply {named} --adopt ")
+    assert commands_in(error["do"]) == [f"sturdis apply {named} --adopt"]
     assert applying.get("service", "redis")["spec"]["selector"] == {"app": "redis"}
     assert "statefulset" not in applying.kubectl("get", "all", "-o", "name")
 
@@ -193,7 +193,7 @@ def test_rejects_secret_with_an_empty_password(applying):
     )  # fmt: skip
     error = applying.refused()
     assert error["code"] == "cluster.secret"
-    assert "lacks password" in error["what"]
+    assert "is missing the key password" in error["what"]
     assert is_empty(applying)
 
 
@@ -285,6 +285,6 @@ def test_missing_crds_are_skipped_with_a_note(applying):
         serve(applying, is_served=True)
     (skipped,) = (one for one in told["steps"] if one["action"] == "skip")
     assert skipped["object"] == "servicemonitor/redis"
-    assert "the cluster has no CRD" in skipped["note"]
+    assert "CRD is not installed" in skipped["note"]
     assert told["serves"]
     assert changed(applying.apply()) == {"servicemonitor/redis": "create"}

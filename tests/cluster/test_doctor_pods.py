@@ -72,7 +72,7 @@ def test_damaged_file_quotes_the_start_script(cluster, tmp_path):
         waits(found, "CrashLoopBackOff")
         told = doctor(found).find("pod.crash")
         assert "appendonly.aof.1.incr.aof is whole up to byte" in told["seen"]
-        assert "exited with status 11" in told["what"]
+        assert "exited with code 11" in told["what"]
         assert told["do"]
 
 

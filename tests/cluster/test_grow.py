@@ -16,10 +16,12 @@ from sturdis.deploy.grow import run
 from sturdis.model.facts import Login, Unseen
 from sturdis.model.manifests import Manifest, Ref
 from sturdis.model.render import objects
-from tests.cluster.applying import changed
+from tests.cluster.applying import changed, plan_rows
 from tests.cluster.growing import Growing
 
 RESTARTED = "kubectl.kubernetes.io/restartedAt"
+
+NOTHING_TO_EXPAND = "Nothing to expand: the size of PVC data-redis-0 is already 2Gi"
 
 
 @pytest.fixture
@@ -39,7 +41,7 @@ def test_volume_grows_under_load_without_a_restart(growing, capsys):
         growing.sized("2Gi")
         assert "sturdis grow" in growing.refused()["do"]
         shown = growing.try_grow("--dry-run")
-        assert "grow       persistentvolumeclaim/data-redis-0: 1Gi → 2Gi" in shown.stdout
+        assert "grow persistentvolumeclaim/data-redis-0 1Gi → 2Gi" in plan_rows(shown.stdout)
         assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
         told = growing.grow()
         growing.settle()
@@ -59,7 +61,7 @@ def test_grow_and_apply_leave_a_grown_volume_alone(growing):
     growing.grow()
     made = growing.stateful_set()["metadata"]["uid"]
     again = growing.try_grow()
-    assert (again.returncode, again.stdout.strip()) == (0, "nothing to do: data-redis-0 has 2Gi")
+    assert (again.returncode, again.stdout.strip()) == (0, NOTHING_TO_EXPAND)
     assert changed(growing.apply()) == {}
     assert growing.stateful_set()["metadata"]["uid"] == made
 
@@ -78,7 +80,9 @@ def test_other_spec_changes_wait_for_apply(growing):
     told = growing.grow()
     growing.settle()
     assert growing.pod() == pod
-    assert any("sturdis apply does the rest" in one for one in told["warnings"])
+    assert any(
+        "apply the other changes afterwards:\n  sturdis apply" in one for one in told["warnings"]
+    )
     assert changed(growing.apply())["statefulset/redis"] == "change"
     assert growing.pod() != pod
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
@@ -210,4 +214,4 @@ def test_argo_cd_objects_are_untouched_and_the_commit_is_described(growing):
     assert growing.pod() == pod
     assert growing.sizes() == ("2Gi", "2Gi", "2Gi")
     again = growing.try_grow()
-    assert again.stdout.strip() == "nothing to do: data-redis-0 has 2Gi"
+    assert again.stdout.strip() == NOTHING_TO_EXPAND

@@ -51,4 +51,5 @@ def test_argo_cd_recreates_the_statefulset_after_the_claim_grows(deployed):
     assert deployed.get("pod", deployed.pod)["metadata"]["uid"] == pod
     assert deployed.redis("get", "kept") == "value"
     again = deployed.deployed.sturdis("grow")
-    assert again.stdout.strip() == f"nothing to do: data-{deployed.pod} has 12Gi"
+    size = f"the size of PVC data-{deployed.pod} is already 12Gi"
+    assert again.stdout.strip() == f"Nothing to expand: {size}"

@@ -49,7 +49,7 @@ def test_reports_class_without_expansion(growing, stiff):
     assert error["code"] == "cluster.not_grown"
     assert stiff in error["what"]
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
-    patch = error["do"].partition("kubectl ")[2].partition(";")[0]
+    patch = error["do"].partition("\n  kubectl ")[2].partition("\n")[0]
     name, given = patch.split(" -p ")
     growing.cluster.kubectl(*name.split(), "-p", given.strip("'"))
     assert growing.grow()["podRanOn"]
@@ -84,7 +84,7 @@ def test_names_missing_permission(growing):
     grant(growing.cluster, growing.namespace, LIMITED, rights)
     error = growing.not_grown(context=LIMITED)
     assert error["code"] == "cluster.forbidden"
-    assert "may not delete statefulsets.apps" in error["what"]
+    assert "do not have permission to delete statefulsets.apps" in error["what"]
     assert growing.sizes() == ("1Gi", "1Gi", "1Gi")
     rights["statefulsets"] = [*look, "delete", "create", "patch"]
     grant(growing.cluster, growing.namespace, LIMITED, rights)
@@ -106,7 +106,7 @@ def test_stuck_resize_is_awaited_and_its_error_reported(growing, stiff):
     growing.sized("2Gi", storage_class=stiff)
     error = growing.not_grown("--wait", "5")
     assert error["code"] == "cluster.not_grown"
-    assert "nothing has begun to grow claim data-redis-0" in error["why"]
+    assert "the expansion of PVC data-redis-0 has not started" in error["why"]
     assert growing.sizes() == ("2Gi", "1Gi", "1Gi")
     growing.kubectl(
         "annotate", "pvc", claim["name"], f"{note}={'driver.longhorn.io'}", "--overwrite"

@@ -60,8 +60,8 @@ def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
     applying, store = Applying(cluster, namespace, tmp_path), f"s3://{BUCKET}/{namespace}"
     create_secret(applying, "bucket", bucket.environ())
     file = applying.spec(archive={"store": store, "secret": "bucket"}, tools={"image": STURDIS})
-    assert "first test restore" in applying.run("--yes").stdout
-    assert "first test restore" not in applying.run("--yes").stdout
+    assert "first restore test" in applying.run("--yes").stdout
+    assert "first restore test" not in applying.run("--yes").stdout
     assert doctor(Deployed(cluster, namespace, file)).ids == set()
     wait_until(lambda: segments.last_proof(open_store(store)), "a proof", seconds=90, every=1)
     status = applying.sturdis(

@@ -1,5 +1,6 @@
 """`profile: plain` with a password and TLS: the verbs on it, and both changes of profile."""
 
+import re
 import time
 
 import pytest
@@ -46,7 +47,8 @@ def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, names
     applying.spec(profile="plain", pod={"lostNodeSeconds": 5}, proxy={"everyNode": True})
     blocked = applying.run("--yes", wait="6")
     assert blocked.returncode
-    for words in (" s    daemonset/", "after 6s", "no node can take", "remove proxy.everyNode"):
+    assert re.search(r"(?m)^daemonset/.* \(\d+s\)$", blocked.stderr)
+    for words in ("after 6s", "cannot schedule pod", "remove proxy.everyNode"):
         assert words in blocked.stderr
 
     verified = deployed.verify("--read-only")

@@ -38,7 +38,9 @@ def test_a_torn_write_does_no_harm_with_a_password_and_tls(cluster, namespace, t
     tear_and_go_on(applying)
     verified = Deployed(cluster, namespace, file).verify("--read-only")
     assert verified.verdict("persistence.loaded") != "fail"
-    assert "the Compose file or manifests" not in (verified.checks["server.defects"]["do"] or "")
+    assert "the Compose file or the manifests" not in (
+        verified.checks["server.defects"]["do"] or ""
+    )
 
     applying.spec(profile="plain", access={"tlsSecret": "tls"}, memory={"limit": "160Mi"})
     steps = changed(applying.apply())

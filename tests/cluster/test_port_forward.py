@@ -148,7 +148,7 @@ def test_closed_port_is_refused_with_a_reason(api, server):
             nobody.connect(forward.path)
             assert nobody.recv(1) == b""
         assert forward.refusal is not None
-        assert forward.refusal.why == "nothing in the pod listens on that port"
+        assert forward.refusal.why == "nothing is listening on that port in the pod"
 
 
 def test_exec_returns_status_stdout_and_stderr(api, server):

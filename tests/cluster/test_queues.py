@@ -132,5 +132,5 @@ def test_board_shows_queues_with_the_password(deployed):
 def test_reapplying_the_board_changes_nothing(deployed):
     again = deployed.sturdis("apply", "--dry-run")
     assert again.returncode == 0, again.stderr
-    assert "nothing" in again.stdout + again.stderr
+    assert "Nothing to change" in again.stdout
     assert deployed.verify().verdict("cluster.drift") == "pass"

@@ -92,7 +92,7 @@ def test_role_suffices_for_verify_and_doctor(guarded, as_user):
 
 def test_role_suffices_for_apply_and_grow(guarded, as_user):
     restarted = guarded.with_spec(memory="{limit: 160Mi}")
-    for said in ("serves", "nothing changed"):
+    for said in ("Redis is ready at", "Nothing changed"):
         done = as_user("apply", "apply", "--yes", "--wait", "120", spec=restarted)
         assert done.returncode == 0, done.stderr
         assert said in done.stdout

@@ -155,7 +155,7 @@ def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
         )
 
     verified = run("verify", "--json")
-    assert "using --spec apps/sturdis.yaml" in verified.stderr
+    assert "Using --spec apps/sturdis.yaml" in verified.stderr
     checks = {check["id"]: check for check in json.loads(verified.stdout)["checks"]}
     assert [check for check in checks.values() if check["verdict"] == "fail"] == []
     assert checks["cluster.drift"]["verdict"] == "pass"

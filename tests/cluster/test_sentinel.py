@@ -48,7 +48,7 @@ def test_all_members_get_new_passwords_before_a_restart(deployed):
     patch = {"stringData": {key: secrets.token_hex(12) for key in keys}}
     deployed.kubectl("patch", "secret", "redis-passwords", f"--patch={json.dumps(patch)}")
     assert "redis-passwords" in deployed.sturdis("apply", "--yes").stderr
-    assert "nothing to change" in deployed.sturdis("apply", "--yes").stderr
+    assert "Nothing to change" in deployed.sturdis("apply", "--yes").stderr
     for pods in (PODS[1:], PODS[:1]):
         deployed.kubectl("delete", "pod", *pods)
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")

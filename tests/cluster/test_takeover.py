@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from tests.cluster.applying import Applying, typed
+from tests.cluster.applying import Applying, commands_in, typed
 from tests.cluster.handwritten import PASSWORD, REDIS_7, SECRET, VALKEY, Handwritten
 from tests.cluster.plain_client import PlainClient
 from tests.support.servers import wait_until
@@ -60,11 +60,11 @@ def true_reasons(old):
     reasons = {
         "cannot be renamed": old.volume != "data",
         "requests 2Gi": old.size != "1Gi",
-        "has the storage class": old.is_host_path,
+        "uses the storage class": old.is_host_path,
         "ignores fsGroup": old.is_host_path and old.user != 999,
         "does not fit": old.data_megabytes > 69,
         "redis-0 runs valkey": old.image == VALKEY,
-        "remove the password": old.password,
+        "remove its password": old.password,
         "Secret redis-passwords": old.password,
     }
     return [reason for reason, is_true in reasons.items() if is_true]
@@ -106,13 +106,13 @@ class Takeover:
                 self.sections[section] = current[section] | keys
             self.applying.spec(**self.sections)
         elif advice.startswith("set REDISCLI_AUTH"):
-            command = advice.splitlines()[1]
+            command = commands_in(advice)[0]
             # A wrong password first: that is refused too, and its advice corrects the Secret.
             password = "wrong" if " create " in command else PASSWORD
             done = typed(f"REDISCLI_AUTH={password}; {command}", folder)
             assert done.returncode == 0, done.stderr
         else:
-            done = typed(advice.partition("    ")[0], folder)
+            done = typed(commands_in(advice)[0], folder)
             assert done.returncode == 0, done.stderr
 
     def replace_pod(self, moment):

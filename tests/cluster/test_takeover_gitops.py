@@ -99,8 +99,8 @@ def test_the_printed_steps_restart_it_once_and_lose_no_job(cluster, tmp_path, te
         repository.spec.write_text(SPEC)
         refused = sturdis("render", cwd=folder)
         assert refused.returncode == 2
-        type_step(r"\d\. (sturdis apply .*?)    ")
-        type_step(r"(kubectl .* annotate .*?)    ")
+        type_step(r"will find the jobs:\n +(sturdis apply .*)")
+        type_step(r"kubectl .* annotate .*")
         commit = repository.commit(SPEC, "--yes")
         type_step(r"kubectl apply -f .*")
         application.refresh()

@@ -72,9 +72,7 @@ def flowing(log: Path, tell: Callable[[str], None]) -> Callable[[str], None]:
 
 def follow_advice(applying: Applying, printed: str) -> None:
     """Type each command with which apply ends."""
-    advised = re.findall(
-        r"(?m)^(?:password|workers|next) +((?:sturdis|kubectl) .*?)(?:    .*)?$", printed
-    )
+    advised = re.findall(r"(?m)^  ((?:sturdis .*|kubectl .* get secret .*))$", printed)
     assert len(advised) >= 2, printed
     for command in advised:
         done = typed(command, applying.folder)
@@ -97,7 +95,7 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
     with under_load(deployed, tmp_path, lambda line: tell(f"topology, {line}")) as redis:
         flows = flowing(redis.log, tell)
         done = apply("sentinel")
-        assert "writes wait about" in done.stderr
+        assert "Downtime: writes pause once for about" in done.stderr
         flows("one to three")
         follow_advice(applying, done.stdout)
         assert [one.role for one in members(deployed)].index("master") != 0
@@ -112,11 +110,11 @@ def test_one_server_becomes_three_and_one_again(cluster, namespace, tmp_path, te
 
         # It is interrupted again, and repeated.
         applying.spec(access=CLOSED)
-        status, told = applying.interrupted("done      hand over")
+        status, told = applying.interrupted("Done: hand over")
         assert status == 130, told
         apply("single")
         flows("three to one")
-        assert "nothing to change" in apply("single").stderr
+        assert "Nothing to change" in apply("single").stderr
         left = applying.kubectl("get", "services,deployments,pdb,pvc", "--output=name").split()
         claims = [f"persistentvolumeclaim/data-redis-{number}" for number in range(3)]
         assert left == ["service/redis", "service/redis-headless", *claims]
@@ -163,8 +161,8 @@ def test_gitops_runbook_changes_topology_both_ways(cluster, tmp_path, tell):
         kept.application.settled(kept.repository.git("rev-parse", "HEAD"))
         with under_load(kept.deployed, tmp_path, lambda line: tell(f"Git, {line}")) as redis:
             flows = flowing(redis.log, tell)
-            assert "one server becomes three" in follow("sentinel", "change the topology")
+            assert "replaces one server with three" in follow("sentinel", "change the topology")
             flows("one to three by Git")
             await_failover_armed(kept.deployed)
-            assert "A plain sync" in follow("single", "change the topology")
+            assert "A sync alone" in follow("single", "change the topology")
             flows("three to one by Git")

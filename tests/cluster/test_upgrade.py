@@ -81,7 +81,7 @@ def test_irreversible_upgrade_keeps_data_and_warns(applying, new):
     on(applying, new)
     told = applying.apply()
     assert changed(told)["statefulset/redis"] == "change"
-    assert any("there is no way back: redis 7.0.15" in one for one in told["warnings"])
+    assert any("cannot be rolled back: redis 7.0.15" in one for one in told["warnings"])
     assert says(applying) == new
     assert digest(applying) == kept
     applying.redis("bgrewriteaof")
@@ -100,7 +100,7 @@ def test_apply_and_start_script_both_reject_a_forbidden_upgrade(applying, old, n
     on(applying, new)
     error = applying.refused()
     assert error["code"] == "data.newer_server"
-    assert "cannot read what" in error["what"]
+    assert "cannot read data written by" in error["what"]
     assert old in error["do"]
     shown = applying.run("--dry-run")
     assert (shown.returncode, "data.newer_server" in shown.stderr) == (11, True)
@@ -140,7 +140,7 @@ def test_running_server_overrides_the_statefulset_image(applying):
     applying.kubectl("set", "image", "statefulset/redis", f"redis={REDIS_7}")
     on(applying, REDIS_7)
     error = applying.refused("--adopt")
-    assert error["what"] == "redis 7.0.15 cannot read what redis 8.0.2 has written"
+    assert error["what"] == "redis 7.0.15 cannot read data written by redis 8.0.2"
     spec = applying.read()
     with Cluster(applying.cluster.context) as cluster:
         facts = Deployment(cluster, spec).look()

@@ -124,7 +124,7 @@ def test_detects_manual_changes(changed, what, patch, told):
 def test_another_start_script_leaves_a_known_defect_open(changed):
     script = '{"data": {"start.sh": "exec redis-server /etc/redis/redis.conf"}}'
     changed.kubectl("patch", "configmap/redis-config", "--type=merge", "-p", script)
-    assert "cuts a transaction short" in changed.verify().seen("server.defects")
+    assert "interrupts a transaction" in changed.verify().seen("server.defects")
 
 
 @pytest.mark.parametrize("what", OBJECTS)
@@ -176,9 +176,11 @@ def test_pod_that_cannot_start_is_a_verdict_and_not_an_error(cluster, tmp_path):
         answer = found.verify()
         assert answer.status == 1
         assert answer.verdict("cluster.pod") == "fail"
-        assert "redis:8.0.99 of container redis cannot be pulled" in answer.seen("cluster.pod")
+        assert "cannot pull the image redis:8.0.99 for container redis" in answer.seen(
+            "cluster.pod"
+        )
         assert (answer.verdict("ping"), answer.verdict("bullmq.job")) == ("unknown", "unknown")
-        assert "nothing in the pod listens on that port" in answer.seen("ping")
+        assert "nothing is listening on that port in the pod" in answer.seen("ping")
         assert answer.verdict("cluster.claim") == "pass"
 
 
@@ -265,4 +267,4 @@ def test_reports_server_that_is_not_listening(cluster, tmp_path):
         found.kubectl("wait", f"pod/{POD}", f"{running}=true", "--timeout=120s")
         answer = found.sturdis("cli", "ping")
         assert (answer.returncode, error_code(answer)) == (18, "cluster.refused")
-        assert "nothing in the pod listens on that port" in answer.stderr
+        assert "nothing is listening on that port in the pod" in answer.stderr

@@ -57,7 +57,7 @@ def test_rejection_blames_the_given_password(guarded, tmp_path):
     file.chmod(0o600)
     answer = guarded.sturdis("cli", "--password-file", str(file), "ping")
     assert (answer.returncode, error_code(answer)) == (14, "access.denied")
-    assert "the password given for the user sturdis" in answer.stderr
+    assert "rejected the password for the user sturdis" in answer.stderr
     file.write_text(guarded.passwords[2])
     assert guarded.sturdis("cli", "--password-file", str(file), "ping").stdout == "PONG\n"
 

@@ -32,7 +32,7 @@ def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 def test_names_missing_permission_to_read_the_pod(guarded):
     answer = guarded.sturdis("verify", context=LIMITED)
     assert (answer.returncode, error_code(answer)) == (18, "cluster.forbidden")
-    assert "may not get pod/redis-0" in answer.stderr
+    assert "permission to get pod/redis-0" in answer.stderr
 
 
 def test_missing_permission_is_named_and_its_checks_are_unknown(guarded):
@@ -40,13 +40,13 @@ def test_missing_permission_is_named_and_its_checks_are_unknown(guarded):
     found = guarded.verify(context=LIMITED)
     assert found.status == 3
     for check, told in {
-        "ping": f"may not get secret/{SECRET}",
-        "bullmq.job": f"may not get secret/{SECRET}",
-        "memory.overcommit": f"may not get pods/exec of {POD}",
-        "metrics": f"may not get pods/portforward of {POD}",
-        "cluster.address": "may not delete pods",
-        "cluster.monitor": "may not get servicemonitor/redis",
-        "cluster.drift": "may not get servicemonitor/redis",
+        "ping": f"permission to get secret/{SECRET}",
+        "bullmq.job": f"permission to get secret/{SECRET}",
+        "memory.overcommit": f"permission to get pods/exec of {POD}",
+        "metrics": f"permission to get pods/portforward of {POD}",
+        "cluster.address": "permission to delete pods",
+        "cluster.monitor": "permission to get servicemonitor/redis",
+        "cluster.drift": "permission to get servicemonitor/redis",
     }.items():
         assert found.verdict(check) == "unknown"
         assert told in found.seen(check)
@@ -86,5 +86,5 @@ def test_forbidden_restart_is_unknown_and_keeps_the_pod(guarded):
     before = guarded.get("pod", POD)["metadata"]["uid"]
     found = guarded.verify("--restart", "--yes", context=LIMITED)
     assert found.verdict("persistence.restart") == "unknown"
-    assert "may not delete pod/redis-0" in found.seen("persistence.restart")
+    assert "permission to delete pod/redis-0" in found.seen("persistence.restart")
     assert guarded.get("pod", POD)["metadata"]["uid"] == before

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -135,13 +136,18 @@ def program(path: Path, script: str) -> str:
     return str(path)
 
 
+def commands_in(advice: str) -> list[str]:
+    """Return the shell commands in advice or on a screen: each is indented, on its own line."""
+    return re.findall(r"(?m)^ +((?:\S*sturdis|mkdir|cp|mv|test|cd) .*)$", advice)
+
+
 def error_code(answer: subprocess.CompletedProcess[str]) -> str:
     """Give the code of the error that a command ended with; it has said why and what to do.
 
     Warnings may stand before it, and on a slow machine what it waits for.
     """
-    before = ("warning: ", "sturdis: loading", "server   ")
-    lines = answer.stderr.splitlines()
+    before = ("sturdis: loading", "server   ")
+    lines = re.sub(r"(?m)^warning: .*\n(?:  .*\n)*", "", answer.stderr).splitlines()
     head, *rest = (line for line in lines if not line.startswith(before))
     assert any(line.startswith("  Reason: ") for line in rest), answer.stderr
     assert any(line.startswith("  Fix:") for line in rest), answer.stderr

@@ -51,8 +51,8 @@ def test_rejects_html_response(environ, words):
     with answering("text/html", b"<html>Please log in</html>") as server:
         answer = sturdis(*words, env=environ(server))
     assert (answer.returncode, error_code(answer)) == (18, "cluster.unreachable")
-    assert f"{server} answers, but is not an API server" in answer.stderr
-    assert "status 200 and text/html" in answer.stderr
+    assert f"{server} responded, but is not a Kubernetes API server" in answer.stderr
+    assert "status 200 with text/html" in answer.stderr
 
 
 @pytest.mark.slow
@@ -108,7 +108,7 @@ def test_interrupt_during_imports_stays_an_interrupt(tmp_path):
         env=os.environ | {"PYTHONPATH": str(tmp_path)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
     # From Python 3.12 on click sees the interrupt, and ends the line on which a terminal shows ^C.
-    said = "interrupted\n" if sys.version_info < (3, 12) else "\ninterrupted\n"
+    said = "Interrupted.\n" if sys.version_info < (3, 12) else "\nInterrupted.\n"
     assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", said)
 
 

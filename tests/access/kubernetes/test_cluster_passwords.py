@@ -16,10 +16,28 @@ CLOSED = Spec(access=Access(password_secret="logins"))
 @pytest.mark.parametrize(
     ("spec", "started_by", "given", "what", "do"),
     [
-        (CLOSED, CLOSED, True, "refuses the password given", "key sturdis-password of its Secret"),
-        (OPEN, OPEN, False, "but the spec names no Secret", "set access.passwordSecret"),
-        (CLOSED, OPEN, False, "without the passwords of secret/logins", "sturdis apply"),
-        (CLOSED, CLOSED, False, "another password than secret/logins", "delete pod redis-0"),
+        (
+            CLOSED,
+            CLOSED,
+            True,
+            "rejected the password for the user",
+            "key sturdis-password of its Secret",
+        ),
+        (
+            OPEN,
+            OPEN,
+            False,
+            "but the config file does not specify a Secret",
+            "set access.passwordSecret",
+        ),
+        (CLOSED, OPEN, False, "without the passwords in secret/logins", "sturdis apply"),
+        (
+            CLOSED,
+            CLOSED,
+            False,
+            "a different password than the one now in secret/logins",
+            "delete pod redis-0",
+        ),
     ],
 )
 def test_rejected_password_is_explained_by_the_pods_configuration(

@@ -68,7 +68,7 @@ def test_claim_waiting_for_its_pod_is_normal():
 
 def test_lost_claim_gets_advice_that_protects_data():
     trouble = only(scene(claim=claim() | {"status": {"phase": "Lost"}}))
-    assert "do not delete the claim" in trouble.do
+    assert "do not delete the PVC" in trouble.do
 
 
 def test_newest_event_wins():
@@ -140,7 +140,7 @@ def crashed(
 
 def test_reports_crash_with_status_and_log():
     trouble = only(crashed("one\ntwo\n"))
-    assert "status 1, 3 restarts" in trouble.what
+    assert "code 1 (3 restarts so far)" in trouble.what
     assert trouble.why == "one\ntwo"
     assert "logs redis-0 -c redis --previous" in trouble.do
 

@@ -270,10 +270,10 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
 @pytest.mark.parametrize(
     ("script", "cause"),
     [
-        ("exit 3", "status 3"),
-        ("echo s3cr3t", "no ExecCredential"),
+        ("exit 3", "exited with code 3"),
+        ("echo s3cr3t", "did not print a valid ExecCredential"),
         ("answer {}", "neither a token"),
-        ("""answer '{"clientKeyData":"s3cr3t"}'""", "only one of"),
+        ("""answer '{"clientKeyData":"s3cr3t"}'""", "a key without a certificate"),
         (r"""answer '{"token":"s3cr3t\nx"}'""", "line break"),
     ],
 )
@@ -351,7 +351,7 @@ def test_the_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path
     log = "\n".join(lines)
     request = r"GET /api/v1/namespaces/default/pods/redis-0"
     assert f"kubeconfig: {tmp_path / 'config'}, context x" in log
-    assert re.search(rf"{request}: 401 \([\d.]+ms\)\nretrying .*\n{request}: 404 ", log)
+    assert re.search(rf"{request}: 401 \([\d.]+ ?ms\)\nretrying .*\n{request}: 404 ", log)
     assert f"{request}/exec: 101" in log
     assert "SECRET" not in log
     assert "stale" not in log

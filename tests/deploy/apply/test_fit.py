@@ -85,15 +85,15 @@ def files(owner, group, mode):
     [
         (999, 0, 0o644, None),
         (0, 999, 0o664, None),
-        (0, 999, 0o644, "chown -R 999:999 /data "),
-        (1000, 1000, 0o664, "chmod -R a+rwX /data/appendonlydir "),
+        (0, 999, 0o644, "chown -R 999:999 /data"),
+        (1000, 1000, 0o664, "chmod -R a+rwX /data/appendonlydir"),
     ],
 )
 def test_files_matter_only_if_the_volume_ignores_fs_group(owner, group, mode, advice):
     server = RunningServer(1, user=owner, files=files(owner, group, mode))
     assert not codes(SPEC, takeover(SPEC, server))
     errors = [*fit.objections(SPEC, takeover(SPEC, server, applies_fs_group=False))]
-    assert [advice in error.do for error in errors] == ([True] if advice else [])
+    assert [error.do.endswith(advice) for error in errors] == ([True] if advice else [])
 
 
 def test_what_could_not_be_checked_is_listed():

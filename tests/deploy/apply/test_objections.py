@@ -70,7 +70,9 @@ def test_rejects_api_server_that_would_drop_fields(version, taken):
 
 def test_every_missing_right_is_named_with_verb_and_kind():
     missing = [Right("patch", STATEFUL_SET, "redis"), Right("create", NAMESPACE, "")]
-    with pytest.raises(ClusterError, match=r"may not patch statefulsets\.apps in") as told:
+    with pytest.raises(
+        ClusterError, match=r"do not have permission to patch statefulsets\.apps in"
+    ) as told:
         rights.refuse_unallowed(missing, COMMANDS)
     assert told.value.code == "cluster.forbidden"
     assert "create namespaces" in told.value.why
@@ -186,7 +188,7 @@ def test_default_storage_class_accepts_any_claim():
 def test_existing_claim_must_exist_in_any_class():
     theirs = Spec(storage=Storage(existing_claim="jobs"))
     error = refusal(theirs, nothing(theirs))
-    assert (error.code, error.what) == ("cluster.claim", "claim jobs is not there")
+    assert (error.code, error.what) == ("cluster.claim", "PVC jobs does not exist")
     objections.refuse(theirs, running(theirs, claim=claim(storage_class="gp3")), adopt=False)
 
 
@@ -195,7 +197,7 @@ SECURED = Spec(access=Access(password_secret="redis-access"))
 
 def test_missing_secret_gets_a_create_command():
     error = refusal(SECURED, nothing(SECURED, secret_keys=None))
-    assert (error.code, error.what) == ("cluster.secret", "Secret redis-access is not there")
+    assert (error.code, error.what) == ("cluster.secret", "Secret redis-access does not exist")
     assert "create secret generic redis-access" in error.do
     assert "--from-literal" not in error.do  # every user could read that in the process list
 
@@ -208,7 +210,7 @@ def test_advice_for_an_incomplete_secret_touches_only_the_missing_keys(keys):
     written = re.search(r"for key in (.*?);", advice)[1].split()
     assert {*written} == OWNERS.keys() - {*keys}
     assert "delete" not in advice
-    assert advice.startswith("if clients have a password") == ("password" in written)
+    assert advice.startswith("if clients already use a password") == ("password" in written)
 
 
 def test_accepts_complete_or_unreadable_secret():
@@ -230,7 +232,7 @@ def test_watch_requires_a_notification_url():
     spec = Spec(monitoring=Monitoring(watch=Watch(secret="urls")), tools=Tools(image="sturdis:1"))
     assert "create secret generic urls --from-env-file" in refusal(spec, nothing(spec)).do
     only_beats = nothing(spec, watch_secret_keys=frozenset({"STURDIS_HEARTBEAT"}))
-    assert "lacks STURDIS_NOTIFY" in refusal(spec, only_beats).what
+    assert "is missing the key STURDIS_NOTIFY" in refusal(spec, only_beats).what
     for keys in (frozenset({"STURDIS_NOTIFY"}), Unseen("forbidden")):
         objections.refuse(spec, nothing(spec, watch_secret_keys=keys), adopt=False)
 
@@ -287,11 +289,11 @@ def _rename_volume(found: Manifest, name: str) -> None:
     ("change", "said"),
     [
         (lambda found: _rename_volume(found, "redis-data"), "redis-data-redis-0"),
-        (lambda found: found["spec"].update(volumeClaimTemplates=[]), "in no claim"),
+        (lambda found: found["spec"].update(volumeClaimTemplates=[]), "not in a PVC"),
         (lambda found: found["spec"].update(replicas=3), "3 replicas"),
         (lambda found: _arguments(found, "--dir", "/data/redis"), "--dir /data/redis"),
         (lambda found: _arguments(found, "--appenddirname", "aof"), "--appenddirname aof"),
-        (lambda found: _mount(found, subPath="redis"), "in redis of the volume"),
+        (lambda found: _mount(found, subPath="redis"), "in the subdirectory redis"),
     ],
 )
 def test_does_not_adopt_statefulset_with_data_elsewhere(change, said):
@@ -323,7 +325,7 @@ def test_reports_every_foreign_object():
         Ref(CONFIG_MAP, "redis-config", "redis"),
         lambda found: found["metadata"].update(managedFields=[]),
     )
-    assert "configmap/redis-config (by someone)" in refusal(SPEC, facts).why
+    assert "configmap/redis-config (managed by someone)" in refusal(SPEC, facts).why
 
 
 def test_lost_secret_is_recovered_from_the_running_server():

@@ -59,13 +59,18 @@ def test_adopts_server_with_intact_aof_without_warning():
     ("before", "after", "said", "do"),
     [
         ("aof_enabled:1", "aof_enabled:0", "appendonly no", "config set appendonly yes"),
-        ("in_progress:0", "in_progress:1", "still writing", "aof_rewrite_in_progress:0"),
-        ("scheduled:0", "scheduled:1", "still writing", "aof_rewrite_in_progress:0"),
+        ("in_progress:0", "in_progress:1", "still rewriting", "aof_rewrite_in_progress:0"),
+        ("scheduled:0", "scheduled:1", "still rewriting", "aof_rewrite_in_progress:0"),
         ("status:ok", "status:err", "failed", "bgrewriteaof"),
-        ("dir:/data", "dir:/var/lib/redis", "dir /var/lib/redis, not /data", "move its files"),
-        ("appendonly.aof", "queue.aof", "appendfilename queue.aof", "move its files"),
-        ("appendonlydir", "aof", "appenddirname aof", "move its files"),
-        ("databases:16", "databases:32", "32 databases", "start it with databases 16"),
+        (
+            "dir:/data",
+            "dir:/var/lib/redis",
+            "dir /var/lib/redis, but Sturdis expects /data",
+            "move the data files",
+        ),
+        ("appendonly.aof", "queue.aof", "appendfilename queue.aof", "move the data files"),
+        ("appendonlydir", "aof", "appenddirname aof", "move the data files"),
+        ("databases:16", "databases:32", "32 databases", "restart the server with databases 16"),
     ],
 )
 def test_does_not_adopt_unloadable_data(before, after, said, do):
@@ -154,9 +159,9 @@ def test_our_own_server_need_not_be_asked():
 @pytest.mark.parametrize(
     ("volumes", "said"),
     [
-        ([], "in no claim"),
-        ([{"name": "data", "emptyDir": {}}], "in no claim"),
-        ([{"name": "data", "persistentVolumeClaim": {"claimName": "mine"}}], "in claim mine"),
+        ([], "not in a PVC"),
+        ([{"name": "data", "emptyDir": {}}], "not in a PVC"),
+        ([{"name": "data", "persistentVolumeClaim": {"claimName": "mine"}}], "in PVC mine"),
     ],
 )
 def test_bare_pod_without_a_claim_is_not_offered_for_adoption(adopt, volumes, said):
@@ -190,7 +195,7 @@ def test_does_not_adopt_service_of_other_pods(others, said):
 
 def test_does_not_adopt_service_with_manual_endpoints():
     found = _service(facts(parse(WHOLE)), lambda spec: spec.pop("selector"))
-    assert "by hand" in refusal(found).why
+    assert "managed manually" in refusal(found).why
 
 
 def test_accepts_own_service_and_one_without_other_endpoints():

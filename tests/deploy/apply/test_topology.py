@@ -131,17 +131,27 @@ def test_handover_is_not_repeated_and_the_old_spec_reverts_it():
 @pytest.mark.parametrize(
     ("has", "wanted", "other", "why"),
     [
-        (Spec(), THREE, {}, "passwords redis-0 does not have"),
-        (Spec(access=Access(password_secret="other")), THREE, {}, "does not have"),
+        (Spec(), THREE, {}, "which redis-0 does not use"),
+        (Spec(access=Access(password_secret="other")), THREE, {}, "does not use"),
         (ONE, THREE, {"has_archiver": True}, "take it for a replica"),
         (ONE, THREE, {"pod": pod(ONE, ready=False), "earlier_claims": EARLIER}, "out of date"),
-        (ONE, THREE, {"by": "helm"}, "not applied by sturdis"),
-        (THREE, ONE, {"by": "helm"}, "sentinels of its own"),
-        (Spec(access=ACCESS, storage=Storage(existing_claim="old")), THREE, {}, "another volume"),
-        (THREE, ONE, {"members": [Member("redis-0"), *group(1)[1:]]}, "cannot be asked"),
+        (ONE, THREE, {"by": "helm"}, "not created by `sturdis apply`"),
+        (THREE, ONE, {"by": "helm"}, "its own sentinels"),
+        (
+            Spec(access=ACCESS, storage=Storage(existing_claim="old")),
+            THREE,
+            {},
+            "a different volume",
+        ),
+        (THREE, ONE, {"members": [Member("redis-0"), *group(1)[1:]]}, "cannot query the server"),
         (THREE, ONE, {"members": [group(0)[0], Member("1"), Member("2")]}, "may be master"),
-        (THREE, ONE, {"members": [replace(group(1)[0], follows=""), *group(1)[1:]]}, "no complete"),
-        (THREE, ONE, {"members": [group(0)[0], *group(1)[1:]]}, "2 servers say"),
+        (
+            THREE,
+            ONE,
+            {"members": [replace(group(1)[0], follows=""), *group(1)[1:]]},
+            "not fully synced",
+        ),
+        (THREE, ONE, {"members": [group(0)[0], *group(1)[1:]]}, "2 servers report"),
     ],
 )
 def test_rejects_changes_that_could_lose_jobs_or_hang(has, wanted, other, why):
@@ -173,9 +183,14 @@ LARGER = Memory(limit="2Gi")
     ("has", "wanted", "other", "told"),
     [
         (ONE, Spec(access=ACCESS, memory=LARGER), {}, "while redis-0 restarts"),
-        (THREE, Spec(access=ACCESS, memory=LARGER, topology="sentinel"), {}, "hands over"),
+        (
+            THREE,
+            Spec(access=ACCESS, memory=LARGER, topology="sentinel"),
+            {},
+            "takes over as master",
+        ),
         (ONE, THREE, {}, "once"),
-        (THREE, ONE, {"members": group(1)}, "becomes master; then writes wait"),
+        (THREE, ONE, {"members": group(1)}, "becomes master. Then writes pause"),
         (ONE, ONE, {"pod": pod(ONE, ready=False, revision="older")}, "restarts"),
     ],
 )

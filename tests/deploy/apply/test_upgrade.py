@@ -129,16 +129,19 @@ def test_a_server_that_cannot_read_the_data_is_refused():
         objections.refuse(on("redis:7.0.15"), serving("redis:8.0.2"), adopt=False)
     error = caught.value
     assert (error.code, error.exit_status) == ("data.newer_server", 11)
-    assert error.what == "redis 7.0.15 cannot read what redis 8.0.2 has written"
-    assert "engine.image in the spec to redis:8.0.2" in error.do
+    assert error.what == "redis 7.0.15 cannot read data written by redis 8.0.2"
+    assert "engine.image in sturdis.yaml to redis:8.0.2" in error.do
 
 
 @pytest.mark.parametrize(
     ("new", "words"),
     [
-        ("redis:8.0.2", "no way back: redis 7.0.15 cannot read what redis 8.0.2 writes"),
-        ("valkey/valkey:9.1.2", "no way back"),
-        ("redis:stable", "the pod does not start on data that it cannot read"),
+        (
+            "redis:8.0.2",
+            "cannot be rolled back: redis 7.0.15 cannot read data written by redis 8.0.2",
+        ),
+        ("valkey/valkey:9.1.2", "cannot be rolled back"),
+        ("redis:stable", "The pod will not start if it cannot read the data"),
     ],
 )
 def test_warns_of_irreversible_or_unknown_upgrade(new, words):
@@ -159,7 +162,7 @@ def test_image_that_never_ran_blocks_nothing():
     facts = serving("redis:8.4.0", started=False)
     objections.refuse(on("redis:8.0.2"), facts, adopt=False)
     (told,) = takeover.server_warnings(on("redis:8.0.2"), facts)
-    assert "redis:8.0.2 will not start on it" in told
+    assert "redis:8.0.2 will not start" in told
 
 
 @pytest.mark.parametrize("facts", [serving("redis:8.0.2"), nothing(Spec())])

@@ -125,7 +125,10 @@ def test_the_environment_and_the_archiver_are_not_dropped_silently(tmp_path):
     assert (refused.returncode, "rendered with --env prod" in refused.stderr) == (2, True)
     assert render(tmp_path, spec, "--env", "prod", "--check").returncode == 0
     agreed = render(tmp_path, spec, "--yes")
-    assert (agreed.returncode, "the archiver is removed" in agreed.stderr) == (0, True)
+    assert (agreed.returncode, "this change removes the backup process" in agreed.stderr) == (
+        0,
+        True,
+    )
 
 
 def test_a_shadowed_file_is_named(tmp_path):
@@ -151,7 +154,7 @@ def test_overwriting_a_foreign_compose_file_requires_confirmation(tmp_path):
 
 @pytest.mark.parametrize("spec", [{"topology": "sentinel"}, {"access": {"tlsSecret": "tls"}}])
 def test_rejects_kubernetes_only_features(spec, tmp_path):
-    assert "cannot be rendered for Compose" in render(tmp_path, spec).stderr
+    assert "is not supported with Docker Compose" in render(tmp_path, spec).stderr
     assert not (tmp_path / "compose.yaml").exists()
 
 

@@ -33,7 +33,7 @@ def test_stranding_data_requires_confirmation(render):
     for change, said in [
         ({"namespace": "other"}, "sturdis migrate"),
         ({"name": "jobs"}, "sturdis migrate"),
-        ({"environments": {}, "namespace": "other"}, "prod to base: redis/redis becomes"),
+        ({"environments": {}, "namespace": "other"}, "prod to base: redis/redis changes to"),
         ({"engine": {"image": "redis:7.0.15"}}, "cannot read"),
         ({"engine": {"kind": "valkey"}}, "cannot read"),
     ]:
@@ -66,18 +66,18 @@ def test_another_spec_replaces_a_tree_only_with_consent(render):
 def test_dropping_an_existing_claim_requires_confirmation(render):
     assert render({"storage": {"existingClaim": "old"}, "environments": {}}).returncode == 0
     refused = render({"environments": {}})
-    assert (refused.returncode, "the claim old" in refused.stderr) == (2, True)
+    assert (refused.returncode, "the PVC old" in refused.stderr) == (2, True)
 
 
 @pytest.mark.slow
 def test_warns_of_dropped_archiver_other_environment_and_old_server(render):
     old = {"engine": {"image": "redis:6.2.14"}}
-    assert "will refuse to start" in render(old | ARCHIVED, "--env", "stage").stderr
+    assert "is too old and will not start" in render(old | ARCHIVED, "--env", "stage").stderr
     done = render({})
     assert done.returncode == 0
-    assert "prod: the archiver is removed" in done.stderr
+    assert "prod: this change removes the backup process" in done.stderr
     assert "changes from stage to prod" in done.stderr
-    assert "no way back" in done.stdout
+    assert "cannot be rolled back" in done.stdout
 
 
 @pytest.mark.slow
@@ -89,7 +89,7 @@ def test_a_chart_warns_of_a_narrower_network_policy(home):
     (policy,) = (one for one in objects if one["kind"] == "NetworkPolicy")
     policy["spec"]["ingress"].append({"ports": [{"port": "metrics"}]})  # as early releases had it
     path.write_text(yaml.safe_dump_all(objects))
-    assert "gets narrower" in sturdis("render", "--helm", "-o", "out", "--check").stderr
+    assert "becomes stricter" in sturdis("render", "--helm", "-o", "out", "--check").stderr
 
 
 @pytest.mark.slow
@@ -99,7 +99,7 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
     refused = render(plain)
     assert (refused.returncode, "first deploy profile: full" in refused.stderr) == (2, True)
     assert render({}).returncode == 0
-    assert "removes the check for damaged files" in render(plain).stderr
+    assert "removes the startup check for damaged files" in render(plain).stderr
     assert render(plain | {"namespace": "other"}).returncode == 2
     assert "--prepare" not in render({}).stderr
 
@@ -119,7 +119,7 @@ def test_no_environment_is_removed_without_consent(render, listed):
     before, spec = written(), {"environments": {name: {} for name in listed}}
     removed = {"prod", "stage"} - set(listed)
     rendered = render(spec)
-    assert set(re.findall(r"the environment (\w+) is removed", rendered.stderr)) == removed
+    assert set(re.findall(r"the environment (\w+) will be removed", rendered.stderr)) == removed
     if removed:
         assert (rendered.returncode, written()) == (2, before)
     assert render(spec, "--yes").returncode == 0

@@ -9,7 +9,7 @@ from tests.support.running import sturdis
 
 SPEC = 'gitops: {repoURL: "ssh://git.local/app.git"}\nengine: {image: "IMAGE"}\n'
 BASE = "apps/infrastructure/redis/base/statefulset.yaml"
-NEVER = "base: redis 7.0.15 cannot read what redis 8.0.2 has written"
+NEVER = "base: redis 7.0.15 cannot read data written by redis 8.0.2"
 
 
 @pytest.fixture
@@ -32,7 +32,7 @@ def test_tree_is_unchanged_until_the_upgrade_is_confirmed(words):
     done = sturdis(*words)
     assert (done.returncode, base_of(words)) == (2, before)
     assert "error[usage.not_agreed]" in done.stderr
-    assert f"problem  {NEVER}" in done.stderr
+    assert f"problem: {NEVER}" in done.stderr
     assert sturdis(*words, "--yes").returncode == 0
     assert "redis:7.0.15" in base_of(words)
 
@@ -52,4 +52,4 @@ def test_irreversible_upgrade_is_written_with_a_note(words):
     spec.write_text(SPEC.replace("IMAGE", "redis:8.0.2"))
     done = sturdis(*words)
     assert done.returncode == 0
-    assert "note     base: there is no way back: redis 7.0.15" in done.stdout
+    assert "Note: base: this change cannot be rolled back: redis 7.0.15" in done.stdout

@@ -129,7 +129,7 @@ def test_other_spec_changes_are_reported_and_left_to_apply():
     (redis, _exporter) = made["spec"]["template"]["spec"]["containers"]
     assert redis["resources"]["limits"]["memory"] == "1Gi"
     (told,) = growth.warnings
-    assert "sturdis apply does the rest" in told
+    assert "apply the other changes afterwards:\n  sturdis apply" in told
     assert not decided(WANTED, world.facts).warnings
 
 

@@ -46,4 +46,7 @@ def test_plan_shows_downtime_only_if_a_pod_may_restart():
     assert not decided(WANTED, FACTS).downtime
     orphaned = replace(FACTS, live={**FACTS.live, SET: None})
     rendered = objects.deployment(WANTED)["statefulset.yaml"]
-    assert "writes wait about" in plan.decide(WANTED, rendered, orphaned, None).downtime
+    assert (
+        "writes pause while redis-0 restarts"
+        in plan.decide(WANTED, rendered, orphaned, None).downtime
+    )

@@ -27,9 +27,9 @@ def condition(kind: str, message: str = "") -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("status", "stage"),
     [
-        ({}, "claim data-redis-0 has 10Gi of 20Gi"),
-        (condition("Resizing"), "the storage grows the volume"),
-        (condition("FileSystemResizePending"), "its node grows the file system"),
+        ({}, "PVC data-redis-0 is at 10Gi of 20Gi"),
+        (condition("Resizing"), "the storage driver is expanding the volume"),
+        (condition("FileSystemResizePending"), "the node is resizing the file system"),
     ],
 )
 def test_reports_the_current_stage(status, stage):

@@ -92,7 +92,7 @@ def test_rejects_missing_class():
 def test_reports_unreadable_class():
     facts = replace(World(SMALL, "10Gi").facts, storage_class=Unseen("forbidden"))
     plan.refuse_growth(WANTED, facts)
-    assert any("no right to read" in one for one in decided(WANTED, facts).warnings)
+    assert any("no permission to read" in one for one in decided(WANTED, facts).warnings)
 
 
 def with_set(change: Manifest) -> Facts:

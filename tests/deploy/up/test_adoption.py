@@ -71,9 +71,9 @@ def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_pa
     up, pid = left_behind
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert f"process {pid} still serves at {up.url}" in answer.stderr
-    assert f"kill {pid} makes it save its data and exit" in answer.stderr
-    assert f"do:  sturdis up --data {tmp_path / 'data'} --adopt\n" in answer.stderr
+    assert f"process {pid} is still listening at {up.url}" in answer.stderr
+    assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
+    assert f"\n    sturdis up --data {tmp_path / 'data'} --adopt\n" in answer.stderr
     assert sturdis("verify").returncode == 13, "an up that is gone is not found"
     assert not gone(pid)
 
@@ -85,7 +85,7 @@ def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
     lock.write_text(json.dumps(json.loads(lock.read_text()) | {"up": os.getpid()}))
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--port", "0", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
-    assert f"kill {pid} makes it save its data and exit" in answer.stderr
+    assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
 
 
 @pytest.mark.tier("embedded")
@@ -93,7 +93,7 @@ def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
     up, pid = left_behind
     with running("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.ready["url"] == up.url
-        assert adopter.ready["chosen"] == "already running, left by an `up` that was killed"
+        assert adopter.ready["chosen"] == "adopted: it was left running when Sturdis was killed"
         assert adopter.server_pid == pid
         assert adopter.cli("get", "k") == "v"
         second = sturdis("up", "--data", str(tmp_path / "data"), "--adopt")
@@ -127,4 +127,4 @@ def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
 @pytest.mark.tier("embedded")
 def test_without_a_server_to_adopt_up_starts_one(tmp_path):
     with running("--data", str(tmp_path / "data"), "--server", "embedded", "--adopt") as up:
-        assert up.ready["chosen"] == "named with --server"
+        assert up.ready["chosen"] == "specified with --server"

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.tier("embedded")
 def test_background_up_is_found_and_stopped(tmp_path):
     environ = {**os.environ, "HOME": str(tmp_path), "XDG_STATE_HOME": str(tmp_path / "state")}
     none = sturdis("status", env=environ)
-    assert (none.returncode, none.stdout[:18]) == (1, "nothing is running")
+    assert (none.returncode, none.stdout.splitlines()[0]) == (1, "No local server is running")
     folder = ("--data", str(tmp_path / "data"), "--server", "embedded")
     backup = ("--archive", str(tmp_path / "backup"), "--keep", "1d")
     started = sturdis("up", "-d", *FREE, *folder, *backup, env=environ)
@@ -33,8 +33,8 @@ def test_background_up_is_found_and_stopped(tmp_path):
         assert (elsewhere.returncode, error_code(elsewhere)) == (2, "usage")
     finally:
         ended = sturdis("down", env=environ)
-    assert ended.stdout.splitlines()[0].split() == ["ended", found["url"]]
-    assert sturdis("down", env=environ).stdout == "nothing is running\n"
+    assert ended.stdout.splitlines()[0] == f"Stopped Redis at {found['url']}"
+    assert sturdis("down", env=environ).stdout == "No local server is running\n"
 
 
 @pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])

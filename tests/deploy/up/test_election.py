@@ -19,7 +19,7 @@ from sturdis.model.address import Address
 from tests.documents import ROOT
 from tests.promises import jobs
 from tests.support import damaged
-from tests.support.running import error_code, program, sturdis
+from tests.support.running import commands_in, error_code, program, sturdis
 from tests.support.sentinels import deployment, shell
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -108,7 +108,9 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
     with deployment(data, "--server", server) as again:
         assert again.call("DBSIZE") == str(KEYS)
         (elected,) = (event for event in again.up.before if event["event"] == "elected")
-        assert elected["why"] == "server-1 started without the data that it was elected for"
+        assert (
+            elected["why"] == "server-1 was elected master, but started without the expected data"
+        )
 
 
 def test_replaced_base_invalidates_the_election(data):
@@ -135,7 +137,7 @@ def test_undecidable_election_waits_for_the_users_choice(data):
     assert all(
         f"server-{state}" in finding["seen"] for state in ("1: damaged", "2: empty", "3: whole")
     )
-    advised = shlex.split(finding["do"].partition("    ")[0])
+    advised = shlex.split(commands_in(finding["do"])[0])
     assert advised[:4] == ["sturdis", "up", "--data", str(data)]
     with deployment(data, *advised[4:]) as chosen:
         assert chosen.call("DBSIZE") == "25"
@@ -176,7 +178,7 @@ def test_reports_missing_files_of_stopped_and_running_members(data):
     assert "server-1 and server-2" in json.dumps(doctor(data)["member.empty"])
     with deployment(data) as again:
         (elected,) = (event for event in again.up.before if event["event"] == "elected")
-        assert "it alone has data" in json.dumps(elected)
+        assert "no other server has data" in json.dumps(elected)
         shutil.rmtree(data / "server-3/appendonlydir")
         advised = shlex.split(doctor(data)["member.unsaved"]["do"].partition("    ")[0])
         assert sturdis(*advised[1:]).returncode == 0

@@ -144,6 +144,6 @@ def test_newer_archive_is_recognised_with_any_marker_content(tmp_path):
     store = open_store(f"file://{tmp_path}/store")
     store.create(layout.MARKER, NEWER)
     for opening in (segments.chains, segments.begin_archive):
-        with pytest.raises(ArchiveError, match="newer Sturdis") as refused:
+        with pytest.raises(ArchiveError, match="newer version of Sturdis") as refused:
             opening(store)
         assert refused.value.code == "archive.foreign"

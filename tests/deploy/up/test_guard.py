@@ -16,7 +16,7 @@ from sturdis.model.rdb.checksum import crc64
 from tests.support import start_corpus
 from tests.support.append_only import EXEC, MULTI, command
 from tests.support.data_folders import INCREMENT, contents
-from tests.support.running import SERVERS, error_code, running, sturdis
+from tests.support.running import SERVERS, commands_in, error_code, running, sturdis
 from tests.support.servers import start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -138,9 +138,10 @@ def test_reports_truncation_on_stderr(data):
     first, second, _ready = answer.stderr.splitlines()
     path = data / INCREMENT
     assert first == (
-        f"sturdis: cut 10 bytes off {path} at byte {end}: zero bytes, as a power cut leaves them"
+        f"sturdis: truncated {path} at byte {end}, removing 10 bytes: zero bytes, as a power cut "
+        "leaves them"
     )
-    assert second == f"sturdis: they are kept in {data}/cut/{path.name}.{end}"
+    assert second == f"sturdis: the removed data is saved in {data}/cut/{path.name}.{end}"
 
 
 def corrupt_in_the_middle(data: Path) -> None:
@@ -229,7 +230,7 @@ def test_advised_truncation_works(data):
     torn_for_long(data)
     with pytest.raises(DataError) as refused:
         mend(data)
-    pasted = refused.value.do.split("`")[1]
+    pasted = commands_in(refused.value.do)[1]
     assert " && truncate " in pasted
     before = (data / INCREMENT).read_bytes()
     subprocess.run(["sh", "-c", pasted], check=True, cwd=data.parent)
@@ -260,7 +261,7 @@ def test_production_folder_runs_once_its_server_is_named(data):
 
 def pasted(error: DataError) -> None:
     """Type what a refusal says to do before the next start."""
-    typed = error.do.splitlines()[-1].partition(" && sturdis up ")[0]
+    typed = commands_in(error.do)[-1].partition(" && sturdis up ")[0]
     subprocess.run(["sh", "-c", typed], check=True)
 
 
@@ -291,7 +292,7 @@ def test_advised_redis_6_aof_conversion_works(with_rdb, server, tmp_path):
     rdb = start_corpus.READ_BY_ALL if with_rdb else b""
     whole = rdb + command(b"SELECT", b"0") + SET
     (data / "appendonly.aof").write_bytes(whole + MULTI + SET[:-4])
-    with pytest.raises(DataError, match="append-only file of Redis") as refused:
+    with pytest.raises(DataError, match="format used before Redis 7") as refused:
         mend(data)
     pasted(refused.value)
     for number in range(3):

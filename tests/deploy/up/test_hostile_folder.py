@@ -76,7 +76,7 @@ def test_aof_cannot_load_a_library(verb, data):
         file.write(command(b"MODULE", b"LOAD", b"/tmp/evil.so"))
     answer = sturdis(*verb, str(data))
     assert answer.returncode == (11 if verb[0] == "up" else 0), answer.stderr
-    assert "no interrupted write explains" in answer.stderr or "cut " in answer.stdout
+    assert "not caused by an interrupted write" in answer.stderr or "Removing " in answer.stdout
 
 
 @pytest.mark.parametrize("file", ["*.base.rdb", "*.incr.aof"])
@@ -148,7 +148,7 @@ def test_rejects_endless_manifest(made, data):
         answer = sturdis(*words, str(data))
         assert answer.returncode in (3, 11), answer
         told = answer.stdout + answer.stderr
-        assert "neither a pipe nor a device" in told or f"{manifest} is a link" in told
+        assert "not a regular file" in told or f"{manifest} is a symlink" in told
 
 
 @pytest.fixture
@@ -200,7 +200,7 @@ def test_does_not_restore_a_backup_named_by_a_hostile_folder(of_another):
     (hostile / "repair.json").write_text(json.dumps(marker))
     give_away(hostile)
     answer = sturdis("repair", "--undo", "--yes", str(hostile))
-    assert answer.stdout.startswith("nothing to undo"), answer
+    assert answer.stdout.startswith("Nothing to undo"), answer
     assert b"card" not in held(hostile)
 
 

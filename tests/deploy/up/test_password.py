@@ -35,7 +35,7 @@ def password_file(tmp_path):
 def test_listening_beyond_this_machine_needs_a_password(tmp_path):
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--bind", "0.0.0.0")
     assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "do:  sturdis up --bind 0.0.0.0 --password-file FILE" in answer.stderr
+    assert "\n    sturdis up --bind 0.0.0.0 --password-file FILE" in answer.stderr
     assert not (tmp_path / "data").exists()
 
 
@@ -90,7 +90,7 @@ def test_the_banner_names_a_password_and_never_shows_it(password_file):
             shown += (line := process.stdout.readline())
             assert line, shown
         process.terminate()
-    assert "with a password" in shown
+    assert "PONG (password required)" in shown
     assert "quoted" not in shown
 
 
@@ -107,7 +107,7 @@ def test_an_address_of_another_machine_is_refused(password_file):
     options = ("--bind", "203.0.113.1", "--password-file", password_file)
     answer = sturdis("up", "--ephemeral", *options)
     assert (answer.returncode, error_code(answer)) == (12, "port.refused")
-    assert "203.0.113.1 cannot be listened on" in answer.stderr
+    assert "cannot listen on 203.0.113.1" in answer.stderr
 
 
 def test_reports_too_little_memory_to_start(tmp_path):

@@ -47,7 +47,7 @@ def test_port_in_use_suggests_the_port_option(option, listener, tmp_path):
         str(listener),
     )
     assert (answer.returncode, error_code(answer)) == (12, "port.taken")
-    assert f"port {listener} is taken" in answer.stderr
+    assert f"port {listener} is already in use" in answer.stderr
     assert f"choose another port with {option}" in answer.stderr
 
 
@@ -55,7 +55,7 @@ def test_reports_port_used_by_another_redis(tmp_path):
     with running("--ephemeral", "--server", "embedded") as up:
         answer = sturdis("up", "--ephemeral", "--port", str(up.ready["port"]))
     assert (answer.returncode, error_code(answer)) == (12, "port.taken")
-    assert "a Redis or Valkey listens on" in answer.stderr
+    assert "a Redis or Valkey server is listening on" in answer.stderr
 
 
 @pytest.mark.parametrize("reply", [b"$x\r\n", b"$-7\r\n", b"$99999999999\r\n"])
@@ -69,7 +69,7 @@ def test_handles_any_reply_from_a_port_in_use(reply):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         answering = threading.Thread(target=answer)
         answering.start()
-        with pytest.raises(ConnectionError, match="as Redis"):
+        with pytest.raises(ConnectionError, match="not a valid Redis reply"):
             ports.ping_port(*taken.getsockname())
         answering.join()
 
@@ -124,7 +124,7 @@ def test_a_folder_with_other_files_is_left_as_it_is(tmp_path):
     before = contents(tmp_path)
     answer = sturdis("up", "--data", str(tmp_path), "--port", "0", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (11, "data.foreign")
-    assert "found letters\n" in answer.stderr
+    assert "found letters.\n" in answer.stderr
     assert contents(tmp_path) == before
 
 
@@ -184,7 +184,7 @@ def test_rejects_newer_data_before_starting_the_server(tmp_path):
         "up", "--data", str(data), "--server", "redis-server", "--port", "0", "--metrics-port", "0"
     )
     assert (answer.returncode, error_code(answer)) == (11, "data.newer_server")
-    assert "or a newer valkey" in answer.stderr
+    assert "or a newer version of valkey" in answer.stderr
     assert contents(data) == before
 
 
@@ -239,7 +239,7 @@ def test_names_the_missing_server_that_the_data_needs(tmp_path):
     before = contents(data)
     answer = sturdis("up", "--data", str(data), "--port", "0", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (10, "server.missing")
-    assert "last used with this data folder" in answer.stderr
+    assert "last used with this data directory" in answer.stderr
     assert contents(data) == before
 
 

@@ -23,7 +23,15 @@ from sturdis.drill.events import Acknowledged, Done
 from sturdis.errors import TargetError
 from sturdis.model.render.redis_conf import MOST_LAG
 from tests.support import damaged, loads
-from tests.support.running import SERVERS, STURDIS, error_code, program, running, sturdis
+from tests.support.running import (
+    SERVERS,
+    STURDIS,
+    commands_in,
+    error_code,
+    program,
+    running,
+    sturdis,
+)
 from tests.support.sentinels import LONG_SCRIPT, deployment, shell
 from tests.support.servers import LOOPBACK, wait_until
 
@@ -177,7 +185,7 @@ def test_advised_commands_adopt_single_server_data(tmp_path):
     refused = sturdis("up", "--json", "--spec", str(spec), "--data", str(data))
     error = json.loads(refused.stdout)["error"]
     assert error["code"] == "spec.topology"
-    copy, _up = error["do"].splitlines()
+    copy, _up = commands_in(error["do"])
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-sentinel") as deployed:
         assert deployed.call("GET", "k") == "v"
@@ -201,7 +209,7 @@ def test_advice_after_repair_keeps_data_only_replicas_have(tmp_path):
         assert f"sturdis up --data '{data}' --spec FILE" in refused.stderr
     assert damaged.contents(tmp_path) == before
     repaired = sturdis("repair", str(data / "server-1"), "--yes").stdout
-    assert repaired.partition("\nnext ")[2].strip().startswith(f"sturdis up --data '{data}' --spec")
+    assert commands_in(repaired)[0].startswith(f"sturdis up --data '{data}' --spec")
     with deployment(data) as again:
         assert again.call("EXISTS", "first", "damaged", "last") == "3"
     (copy,) = data.glob("server-1/kept/*")
@@ -217,11 +225,11 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
         deployed.call("SET", "k", "v")
     (data / "sentinel.json").unlink()
     refused = sturdis("up", "--json", "--spec", str(data.with_suffix(".yaml")), "--data", str(data))
-    copy, start = json.loads(refused.stdout)["error"]["do"].splitlines()
+    copy, start = commands_in(json.loads(refused.stdout)["error"]["do"])
     assert start.startswith(f"sturdis up --data '{data}-new' --spec FILE")
     alone = sturdis("up", "--data", str(data / "server-2"), "--port", "0", "--", "true")
     assert error_code(alone) == "spec.topology"
-    copy_alone = alone.stderr.partition("do:  ")[2].partition(" && sturdis up")[0]
+    copy_alone = commands_in(alone.stderr)[0].partition(" && sturdis up")[0]
     assert [shell(copy_alone).returncode for _time in range(2)] == [0, 1], "it overwrote a copy"
     assert shell(copy).returncode == 0
     with deployment(tmp_path / "a folder-new", "--server", "embedded") as again:

@@ -3,6 +3,7 @@
 import functools
 import os
 import pty
+import re
 import signal
 import subprocess
 import threading
@@ -62,8 +63,8 @@ def test_reports_restart_on_stderr(tmp_path):
         "up", "--ephemeral", "--server", "embedded", "--", "sh", "-c", script, env=with_sturdis()
     )
     assert answer.returncode == 0
-    assert "sturdis: the server ended by signal 9; restarting now\n" in answer.stderr
-    assert "sturdis: the server serves again, after " in answer.stderr
+    assert "sturdis: the server was killed by signal 9, restarting now\n" in answer.stderr
+    assert "sturdis: the server is ready again after " in answer.stderr
 
 
 @pytest.mark.tier("embedded")
@@ -181,9 +182,9 @@ def test_on_a_terminal_loading_is_a_progress_bar(slow_to_load):
             shown += part
         assert process.wait() == 0
     os.close(ours)
-    assert b"loading 2" in shown
-    assert b"[##" in shown
-    assert b"100%" in shown
+    assert "━" in shown.decode()
+    assert re.search(r"Loading data .* \d+%, .*/s, .* left", shown.decode())
+    assert b"\r\x1b[Ksturdis: Redis is running" in shown, "the bar is cleared"
 
 
 def read(terminal: int) -> bytes:

@@ -27,7 +27,7 @@ def test_data_survives_a_restart(server, tmp_path, home):
     with running("--data", str(data)) as again:
         assert again.cli("get", "k") == "v"
         assert again.ready["server"] == up.ready["server"]
-        assert again.ready["chosen"] == "the one this data folder was last used with"
+        assert again.ready["chosen"] == "last used with this data directory"
 
 
 @pytest.mark.slow
@@ -64,8 +64,8 @@ def test_warns_when_data_leaves_no_room_for_jobs(tmp_path):
     with running("--data", str(data), "--server", "embedded") as up:
         up.cli("eval", "for i = 1, 9 do redis.call('set', i, string.rep('x', 2^20)) end", "0")
     with running("--data", str(data), "--spec", str(spec)) as small:
-        assert "it refuses new jobs" in small.ready["note"]
-        assert "Raise memory.maxmemory in the spec" in small.ready["note"]
+        assert "rejects new jobs" in small.ready["note"]
+        assert "Increase memory.maxmemory in sturdis.yaml" in small.ready["note"]
         with pytest.raises(AssertionError, match="OOM"):
             small.cli("set", "k", "v")
         assert small.cli("dbsize") == "9"
@@ -148,11 +148,12 @@ def test_the_banner_shows_address_metrics_and_what_to_type():
             assert line, shown
         process.send_signal(signal.SIGINT)
         assert process.wait() == 0
-    assert "server   valkey 9.1" in shown
-    assert "(named with --server)" in shown
+    assert "\nServer   valkey 9.1" in shown
+    assert "(specified with --server)" in shown
+    assert shown.startswith("Redis is running at redis://127.0.0.1:")
     assert "PONG" in shown
     assert "redis_up 1" in shown
-    assert "sturdis connect" in shown
+    assert "\n  sturdis connect\n" in shown
     assert "\x1b[" not in shown, "no colour where no terminal is"
 
 
@@ -189,7 +190,7 @@ def test_reports_forced_kill(tmp_path):
         up.process.send_signal(signal.SIGTERM)
         assert up.process.wait() == 10
         error = json.loads(up.output.read())["error"]
-    assert error["what"] == "the server ended by signal 9 when asked to stop"
+    assert error["what"] == "the server was killed by signal 9 while shutting down"
 
 
 @pytest.mark.tier("embedded")

@@ -119,7 +119,7 @@ def test_more_names_than_a_configmap_holds_are_refused():
     fits = tuple(f"{number:03}{'x' * 253}" for number in range(1000))
     assert len(pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=fits)))) > 256_000
     too_long = tuple(f"{number:03}{'ü' * 253}" for number in range(1000))
-    with pytest.raises(SpecError, match="1000 names are too long"):
+    with pytest.raises(SpecError, match="1,000 queue names"):
         pod_scripts.queue_script(Spec(monitoring=Monitoring(queues=too_long)))
 
 

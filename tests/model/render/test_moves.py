@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 
+from sturdis.cli.shared import plan_screen
 from sturdis.deploy.gitops import tree as trees
 from sturdis.model.render.objects import Source
 from sturdis.model.servers import MoveVerdict
@@ -17,7 +18,7 @@ from tests.support.valid_specs import files
 pytestmark = pytest.mark.pure
 
 ROOT = "apps/infrastructure/redis"
-NEVER = "cannot read what redis 8.0.2 has written"
+NEVER = "cannot read data written by redis 8.0.2"
 
 
 def rendered(**said: Any) -> trees.Tree:
@@ -46,14 +47,14 @@ def test_reports_incompatible_server_in_every_environment(image):
         "base", "overlays/prod", "overlays/stage",
     ]  # fmt: skip
     assert all(NEVER in one for one in plan.problems)
-    assert f"problem  base: {plan.problems[0].partition(' ')[2]}" in str(plan)
+    assert plan_screen.message("problem", plan.problems[0]) == f"problem: {plan.problems[0]}"
 
 
 def test_irreversible_upgrade_is_a_note():
     old, new = (rendered(engine=engine(one)) for one in ("redis:7.0.15", "redis:8.0.2"))
     plan = planned(old, new)
     assert plan.problems == ()
-    assert "no way back" in plan.notes[0]
+    assert "cannot be rolled back" in plan.notes[0]
 
 
 @pytest.mark.parametrize(("old", "new"), [("redis:8.0.2", "redis:7.0.15")])

@@ -162,4 +162,4 @@ def test_cli_states_the_drawbacks_first():
     assert shown.stdout.startswith("# there is no append-only file")
     assert "warning: there is no append-only file" in shown.stderr
     refused = sturdis("render", "--as", "operator", "--helm")
-    assert "--helm and --as exclude each other" in refused.stderr
+    assert "--helm cannot be combined with --as" in refused.stderr

@@ -149,7 +149,7 @@ def test_rejects_unsupported_spec_keys(form, spec, why):
 
 
 def test_a_dragonfly_that_would_not_start_is_refused():
-    with pytest.raises(UsageError, match="too little memory"):
+    with pytest.raises(UsageError, match="memory limit is too low"):
         operators.dragonfly(Spec(memory=Memory(limit="256Mi")))
 
 

@@ -98,7 +98,7 @@ def test_comments_explain_the_probes_and_maxmemory_with_the_rendered_values(more
 def test_a_key_that_needs_more_names_the_profile(line, key):
     with pytest.raises(SpecError) as refusal:
         read(f"profile: plain\n{line}")
-    assert f"line 2: {key}: profile: plain lacks" in refusal.value.why
+    assert f"line 2: {key}: profile: plain does not include" in refusal.value.why
 
 
 @pytest.mark.pure
@@ -114,7 +114,7 @@ def test_only_plain_rejects_proxy_keys_without_effect():
     assert read(text).base.spec.proxy.every_node
     with pytest.raises(SpecError) as refusal:
         read(f"profile: plain\n{text}")
-    assert "line 2: proxy.everyNode: with proxy.image: null" in refusal.value.why
+    assert "line 2: proxy.everyNode: there is no proxy with proxy.image: null" in refusal.value.why
 
 
 class Container:

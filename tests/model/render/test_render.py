@@ -32,7 +32,7 @@ def files(folder):
 def test_render_is_idempotent(spec):
     first = sturdis("render", "-o", "out")
     assert first.returncode == 0, first.stderr
-    assert f"new      {APPLICATION}" in first.stdout
+    assert f"\nnew     {APPLICATION}\n" in first.stdout
     before = files(spec / "out")
     second = sturdis("render", "-o", "out")
     assert (second.returncode, second.stdout) == (0, "out is up to date\n")
@@ -70,7 +70,7 @@ def test_rendered_files_are_replaced_and_removed_without_a_prompt(spec):
     (spec / "sturdis.yaml").write_text(SPEC + "monitoring: {rules: false}\n")
     changed = sturdis("render", "-o", "out")
     assert changed.returncode == 0, changed.stderr
-    assert f"removed  {BASE}/prometheusrule.yaml" in changed.stdout
+    assert f"removed   {BASE}/prometheusrule.yaml" in changed.stdout
     assert sturdis("render", "-o", "out", "--check").returncode == 0
 
 
@@ -85,7 +85,7 @@ def test_overwriting_an_edited_file_requires_confirmation(spec):
     refused = sturdis("render", "-o", "out")
     assert refused.returncode == 2
     assert "error[usage.not_agreed]" in refused.stderr
-    assert f"edited   {BASE}/service.yaml" in refused.stderr
+    assert f"would be lost:\n  - {BASE}/service.yaml" in refused.stderr
     assert "1 file was edited by hand" in refused.stderr
     assert "replaced" not in refused.stderr
     assert files(spec / "out") == before
@@ -149,7 +149,7 @@ def test_stdout_prints_the_objects_of_one_environment(spec):
 def test_unknown_environment_gets_a_suggestion(spec):
     refused = sturdis("render", "-o", "out", "--env", "prd")
     assert (error_code(refused), refused.returncode) == ("usage", 2)
-    assert "did you mean --env prod?" in refused.stderr
+    assert "if you meant prod, pass --env prod" in refused.stderr
     assert not (spec / "out").exists()
 
 

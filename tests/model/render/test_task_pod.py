@@ -58,7 +58,7 @@ def test_only_archiver_and_task_get_the_key_and_old_images_reject_it():
     assert [name for name, one in found.items() if "sealed" in str(one)] == ["archive.yaml"]
     with pytest.raises(SpecError) as caught:
         rendered(f"recipients: [{SAFE}]")
-    assert "it needs keySecret" in caught.value.why
+    assert "requires keySecret" in caught.value.why
 
 
 def test_task_is_a_server_client_and_not_an_archive_endpoint():

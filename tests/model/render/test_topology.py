@@ -24,9 +24,9 @@ def warnings(folder, before: str, after: str, *, helm: bool = False) -> str:
 def test_scale_down_requires_a_handover(tmp_path, helm):
     one = CLOSED + BASE_ALONE
     told = warnings(tmp_path, f"{one}topology: sentinel\n", one, helm=helm)
-    assert "A plain sync" in told
-    assert "sturdis apply --prepare " in told
-    assert "loses its password" not in told
+    assert "A sync alone" in told
+    assert "\n  sturdis apply --prepare\n" in told
+    assert "no longer require a password" not in told
 
 
 def test_only_the_environment_that_changes_is_named(tmp_path):

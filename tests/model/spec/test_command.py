@@ -49,9 +49,9 @@ def test_json_is_itself_a_spec(spec):
 def test_rejects_unknown_environment_before_running(verb, spec):
     answer = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
     assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "did you mean --env prod?" in answer.stderr
+    assert "if you meant prod, pass --env prod" in answer.stderr
     of_the_defaults = sturdis(*verb, "--env", "pord", cwd=spec.parent)
-    assert "did you mean --env prod?" in of_the_defaults.stderr
+    assert "if you meant prod, pass --env prod" in of_the_defaults.stderr
 
 
 @pytest.mark.tier("embedded")
@@ -66,9 +66,9 @@ def test_up_runs_an_environment(spec):
 @pytest.mark.parametrize(
     ("content", "told"),
     [
-        (b"name: a\nmemory: \xff\n", "line 2: not UTF-8: invalid start byte at byte 16"),
-        ("name: a".encode("utf-16")[:-1], "line 1: not UTF-16: truncated data at byte 14"),
-        (b"# x\n" * (10 << 18), "it is longer than 64 KiB"),
+        (b"name: a\nmemory: \xff\n", "line 2: invalid UTF-8: invalid start byte at byte 16"),
+        ("name: a".encode("utf-16")[:-1], "line 1: invalid UTF-16: truncated data at byte 14"),
+        (b"# x\n" * (10 << 18), "it is larger than 64 KiB."),
     ],
 )
 def test_reports_unreadable_file(content, told, tmp_path):
@@ -76,7 +76,7 @@ def test_reports_unreadable_file(content, told, tmp_path):
     path.write_bytes(content)
     answer = sturdis("spec", "show", "--spec", str(path))
     assert (answer.returncode, error_code(answer)) == (2, "spec.unreadable")
-    assert f"why: {told}\n" in answer.stderr
+    assert f"  Reason: {told}\n" in answer.stderr
 
 
 def test_ignores_byte_order_mark(tmp_path):
@@ -110,7 +110,10 @@ def test_the_default_spec_may_end_in_yml():
     Path("sturdis.yml").write_text("storage: {class: fast}\n")
     assert json.loads(shown().stdout)["storage"]["class"] == "fast"
     assert load.load_spec().storage.storage_class == "fast"
-    assert "sturdis.yml has no environment" in sturdis("spec", "show", "--env", "x").stderr
+    assert (
+        "sturdis.yml does not define the environment"
+        in sturdis("spec", "show", "--env", "x").stderr
+    )
 
 
 def test_conflicting_default_specs_require_a_choice():
@@ -126,7 +129,7 @@ def test_equal_default_specs_warn_unless_linked():
     for name in ("sturdis.yaml", "sturdis.yml"):
         Path(name).write_text("name: same\n")
     assert load.load_spec().name == "same"
-    assert "are both here" in sturdis("spec", "show").stderr
+    assert "and an identical sturdis.yml" in sturdis("spec", "show").stderr
     Path("sturdis.yaml").unlink()
     Path("sturdis.yaml").symlink_to("sturdis.yml")
     assert (load.load_spec().name, load.duplicate_warning()) == ("same", "")

@@ -72,8 +72,8 @@ def test_a_byte_order_mark_names_the_encoding(encoding, read):
 @pytest.mark.parametrize(
     ("head", "why"),
     [
-        ("```yaml\n", "line 1: ``` is the code fence"),
-        ("format:\xa01\n", "line 1: it contains U+00A0"),
+        ("```yaml\n", "line 1: ``` is a Markdown code fence"),
+        ("format:\xa01\n", "line 1: found a no-break space (U+00A0)"),
     ],
 )
 def test_reports_paste_artifacts_with_line_number(head, why, read):
@@ -104,9 +104,9 @@ def test_the_spec_takes_durations(keep, passed_on):
 @pytest.mark.parametrize(
     ("written", "why"),
     [
-        ("keep: 30m", "archive.keep: 30m is out of range: use 1d to 9999d"),
-        ("keep: 30", "it needs a unit, as in 30d"),
-        ("keep: 1 month", "months and years differ in length"),
+        ("keep: 30m", "archive.keep: 30m is out of range; use a value from 1d to 9999d"),
+        ("keep: 30", "add a unit, as in 30d"),
+        ("keep: 1 month", "months and years vary in length"),
         ("maxLoss: 4s", "archive.maxLoss: 4s is out of range"),
         ("maxLoss: soon", "expected a duration"),
     ],
@@ -131,7 +131,7 @@ def test_drill_durations_equal_numbers_in_the_fields_unit():
     ("fault", "why"),
     [
         ("slow-link, delay: 1.5ms", "fault.delay: '1.5ms' is not a whole number of milliseconds"),
-        ("slow-link, seconds: 2M", "M may mean minutes or months"),
+        ("slow-link, seconds: 2M", "M could mean minutes or months"),
         ("torn-tail, most: 5s", "fault.most: expected `int`"),
     ],
 )

@@ -97,8 +97,8 @@ environments:
         (
             "environments:\n  prod:\n    storage:\n      size: 5Gx\n",
             (
-                "line 4: environments.prod.storage.size: '5Gx' is not a quantity of bytes such as "
-                "512Mi or 1.5Gi"
+                "line 4: environments.prod.storage.size: '5Gx' is not a valid size. Use a "
+                "value such as 512Mi or 1.5Gi"
             ),
         ),
         (
@@ -108,30 +108,31 @@ environments:
         (
             "environments:\n  prod:\n    nothing: null\n",
             (
-                'line 3: environments.prod: unknown key "nothing"; possible are access, '
+                'line 3: environments.prod: unknown key "nothing"; valid values are access, '
                 "annotations, archive, engine, expect, failover, gitops, ignore, labels, "
-                "memory, monitoring, persistence, pod, profile, proxy, storage, tools, topology"
+                "memory, monitoring, persistence, pod, profile, proxy, storage, tools, "
+                "topology"
             ),
         ),
         (
             "environments:\n  prod:\n    name: other\n",
             (
-                'line 3: environments.prod: "name" cannot differ between environments: clients '
-                "find the deployment by it"
+                'line 3: environments.prod: "name" cannot differ between environments: it is '
+                "part of the address that clients connect to"
             ),
         ),
         (
             "environments:\n  prod:\n    namespace: other\n",
             (
                 'line 3: environments.prod: "namespace" cannot differ between environments: '
-                "clients find the deployment by it"
+                "it is part of the address that clients connect to"
             ),
         ),
         (
             "environments:\n  prod:\n    environments: {}\n",
             (
-                'line 3: environments.prod: "environments" cannot differ between environments: an '
-                "environment has no environments of its own"
+                'line 3: environments.prod: "environments" cannot differ between '
+                "environments: environments cannot be nested"
             ),
         ),
         (
@@ -144,33 +145,36 @@ environments:
         (
             "environments:\n  Prod: {}\n",
             (
-                'line 2: environments: "Prod" is not a valid name: lower-case letters, digits and '
-                "inner hyphens, at most 63 characters"
+                'line 2: environments: "Prod" is not a valid name; expected up to 63 '
+                "lowercase letters, digits and hyphens, with no hyphen at the start or end"
             ),
         ),
         (
             "environments:\n  prod:\n",
-            "line 2: environments.prod: it is empty: add keys, or {}, or remove it",
+            "line 2: environments.prod: the value is empty; add keys, or {}, or remove the key",
         ),
         (
             "environments:\n  prod:\n    storage:\n",
-            "line 3: environments.prod.storage: it is empty: add keys, or {}, or remove it",
+            (
+                "line 3: environments.prod.storage: the value is empty; add keys, or {}, or "
+                "remove the key"
+            ),
         ),
         ("environments: [prod]\n", 'line 1: environments: ["prod"] is not of type "object"'),
         (
             "environments:\n  prod:\n    storage:\n      size: 1Gi\n",
             (
                 "line 4: environments.prod.storage.size: 1Gi is too small for a maxmemory of "
-                "614.4Mi: the base, an increment and the next base must fit on it together; use at "
-                "least 2Gi"
+                "614.4Mi: the volume must hold the old and new files during an AOF rewrite; "
+                "use at least 2Gi"
             ),
         ),
         (
             "storage:\n  size: 10Gi\nenvironments:\n  prod:\n    memory:\n      limit: 8Gi\n",
             (
-                "line 6: in environment prod, storage.size: 10Gi is too small for a maxmemory of "
-                "4.8Gi: the base, an increment and the next base must fit on it together; use at "
-                "least 15Gi"
+                "line 6: in environment prod, storage.size: 10Gi is too small for a "
+                "maxmemory of 4.8Gi: the volume must hold the old and new files during an "
+                "AOF rewrite; use at least 15Gi"
             ),
         ),
     ],
@@ -186,10 +190,10 @@ def test_base_error_is_reported_once():
 def test_unknown_environment_lists_the_known_ones():
     with pytest.raises(UsageError) as refusal:
         read("").deployment("pord")
-    assert refusal.value.what == "x.yaml has no environment 'pord'"
-    assert refusal.value.why == "it has stage, prod"
-    assert refusal.value.do == "did you mean --env prod?"
-    with pytest.raises(UsageError, match="has no environment"):
+    assert refusal.value.what == "x.yaml does not define the environment 'pord'"
+    assert refusal.value.why == "it defines stage, prod"
+    assert refusal.value.do == "if you meant prod, pass --env prod"
+    with pytest.raises(UsageError, match="does not define the environment"):
         specfile.parse("environments: {}", source="x.yaml", environment="prod")
 
 
@@ -207,7 +211,7 @@ environments:
     assert '  limit: "4Gi"  # from environments.prod, line 7' in prod
     assert '  fsync: "always"  # from the base, line 3' in prod
     assert '  queues: ["mail"]  # from environments.prod, line 8' in prod
-    assert '  size: "20Gi"  # the default of prod' in prod
+    assert '  size: "20Gi"  # default for prod' in prod
     assert '  class: "longhorn-replicated"' in prod
     assert "  maxmemory: null  # which is 2.4Gi" in prod
     assert '  limit: "2Gi"  # from the base, line 2' in show.annotated(file).splitlines()

@@ -20,32 +20,36 @@ NO_ENVIRONMENTS = "environments: {}\n"
         (
             "memory:\n  maxmemoryPolicy: allkeys-lru\n",
             (
-                'line 2: memory.maxmemoryPolicy: "allkeys-lru" is not one of "noeviction": with '
-                "any other policy the server may delete BullMQ's jobs and locks"
+                'line 2: memory.maxmemoryPolicy: "allkeys-lru" is not one of "noeviction": '
+                "with any other policy, the server can delete BullMQ's jobs and locks"
             ),
         ),
         (
             "memory:\n  limit: 1Gi\n  maxmemory: 2Gi\n",
-            "line 3: memory.maxmemory: 2147483648 bytes are above the limit of 1073741824",
+            (
+                "line 3: memory.maxmemory: 2147483648 bytes exceeds the memory limit of "
+                "1073741824 bytes"
+            ),
         ),
         (
             "memory:\n  limit: 1Gi\n  maxmemory: 1000Mi\n",
             (
-                "line 3: memory.maxmemory: 1000Mi is 97.7% of the limit: a rewrite would run out "
-                "of memory, and the kernel would kill the server; use 60%, and at most 90%"
+                "line 3: memory.maxmemory: 1000Mi is 97.7% of the limit, so an AOF rewrite "
+                "would run out of memory and the kernel would kill the server; 60% is "
+                "recommended, and 90% is the maximum"
             ),
         ),
         (
             "memory:\n  limit: 16Mi\n",
             (
-                "line 2: memory.limit: 16Mi is too little: an empty server needs up to 15Mi for a "
-                "rewrite, without any data; use at least 32Mi"
+                "line 2: memory.limit: 16Mi is too low: even an empty server needs up to "
+                "15Mi for an AOF rewrite; use at least 32Mi"
             ),
         ),
         (
             "memory:\n  maxmemory: 1Mi\n",
             (
-                "line 2: memory.maxmemory: 1Mi is too little: an empty server uses up to 2.2Mi; "
+                "line 2: memory.maxmemory: 1Mi is too low: an empty server uses up to 2.2Mi; "
                 "use at least 4Mi"
             ),
         ),
@@ -60,76 +64,85 @@ NO_ENVIRONMENTS = "environments: {}\n"
         (
             "memory:\n  limit: 100m\n",
             (
-                "line 2: memory.limit: '100m' is not a quantity of bytes: m stands for thousandths "
+                "line 2: memory.limit: '100m' is not a valid size: m stands for thousandths "
                 "of a byte"
             ),
         ),
         (
             NO_ENVIRONMENTS + "storage:\n  size: 1Gi\n",
             (
-                "line 3: storage.size: 1Gi is too small for a maxmemory of 614.4Mi: the base, an "
-                "increment and the next base must fit on it together; use at least 2Gi"
+                "line 3: storage.size: 1Gi is too small for a maxmemory of 614.4Mi: the "
+                "volume must hold the old and new files during an AOF rewrite; use at least "
+                "2Gi"
             ),
         ),
         (
             NO_ENVIRONMENTS + "memory:\n  limit: 8Gi\n",
             (
-                "line 3: storage.size: 10Gi is too small for a maxmemory of 4.8Gi: the base, an "
-                "increment and the next base must fit on it together; use at least 15Gi"
+                "line 3: storage.size: 10Gi is too small for a maxmemory of 4.8Gi: the "
+                "volume must hold the old and new files during an AOF rewrite; use at least "
+                "15Gi"
             ),
         ),
         (
             "engine:\n  image: example.org:5000/team/redis\n",
             (
-                "line 2: engine.image: example.org:5000/team/redis has no tag, which means latest: "
-                "any start may bring another release; add a tag or a digest"
+                "line 2: engine.image: example.org:5000/team/redis has no tag, so it means "
+                "latest, and any restart could pull a different version; add a tag or a "
+                "digest"
             ),
         ),
         (
             "monitoring:\n  exporter:\n    image: oliver006/redis_exporter:latest\n",
             (
-                "line 3: monitoring.exporter.image: oliver006/redis_exporter:latest changes with "
-                "every new release; use the tag of a release, or a digest"
+                "line 3: monitoring.exporter.image: oliver006/redis_exporter:latest changes "
+                "with every new version; use a version tag or a digest"
             ),
         ),
         (
             "monitoring:\n  exporter: {port: 6379}\n",
-            "line 2: monitoring.exporter.port: 6379 is the server's port, in the same pod",
+            (
+                "line 2: monitoring.exporter.port: port 6379 is already used by the server in "
+                "the same pod"
+            ),
         ),
         (
             "monitoring:\n  queues:\n  - mail\n  - pay\n  - mail\n",
-            'line 5: monitoring.queues.2: "mail" is repeated',
+            'line 5: monitoring.queues.2: "mail" is listed twice',
         ),
         (
             "gitops:\n  environment: stga\n",
             (
-                'line 2: gitops.environment: "stga" is not one of the environments; did you mean '
-                '"stage"?'
+                'line 2: gitops.environment: "stga" is not a defined environment; did you '
+                'mean "stage"?'
             ),
         ),
         (
             "environments:\n  dev: {}\n",
-            'line 2: gitops.environment: "prod" is not one of the environments; possible are dev',
+            (
+                'line 2: gitops.environment: "prod" is not a defined environment; valid values '
+                "are dev"
+            ),
         ),
         (
             "pod:\n  cpu: 2\n  cpuLimit: 500m\n",
-            "line 3: pod.cpuLimit: 500m is below the 2.0 cores that are guaranteed",
+            "line 3: pod.cpuLimit: 500m is less than the CPU request of 2.0",
         ),
         (
             "archive:\n  store: s3://jobs/redis\n",
             (
-                "line 2: archive.store: it needs tools.image: the image of Sturdis that archives "
-                "(docs/install.md)"
+                "line 2: archive.store: requires tools.image, the Sturdis image that runs "
+                "the backup (docs/install.md)"
             ),
         ),
-        ("pod:\n  cpu: '0.0'\n", "line 2: pod.cpu: it is 0; use at least 1m"),
+        ("pod:\n  cpu: '0.0'\n", "line 2: pod.cpu: must be at least 1m"),
         (
             "pod:\n  affinity: {podAfinity: {}}\n",
             'line 2: pod.affinity: unknown key "podAfinity"; did you mean "podAffinity"?',
         ),
         (
             "pod:\n  tolerations: [{key: a, operator: Exists, value: b}]\n",
-            "line 2: pod.tolerations.0: with operator Exists there is no value",
+            "line 2: pod.tolerations.0: value must be empty if operator is Exists",
         ),
         (
             "pod:\n  tolerations: [{value: b}]\n",
@@ -140,11 +153,11 @@ NO_ENVIRONMENTS = "environments: {}\n"
         ),
         (
             "pod:\n  tolerations: [{key: a, tolerationSeconds: 9}]\n",
-            "line 2: pod.tolerations.0: tolerationSeconds is for effect NoExecute",
+            "line 2: pod.tolerations.0: tolerationSeconds requires effect NoExecute",
         ),
         (
             "labels:\n  app.kubernetes.io/name: a\n",
-            "line 2: labels.app.kubernetes.io/name: Sturdis sets it; use another key",
+            "line 2: labels.app.kubernetes.io/name: this key is set by Sturdis; use another one",
         ),
         ("labels:\n  team: 1\n", 'line 2: labels.team: 1 is not of type "string"'),
     ],
@@ -166,8 +179,8 @@ def test_rejects_password_in_an_address_without_printing_it():
 def test_rejects_password_as_secret_name_without_printing_it(written):
     told = problems(f"access: {{passwordSecret: {written}}}")
     assert told == (
-        "line 1: access.passwordSecret: it is not the name of a Secret: lower-case letters, "
-        "digits, hyphens and dots, as in Kubernetes' names"
+        "line 1: access.passwordSecret: not a valid Secret name; expected lowercase letters, "
+        "digits, hyphens and dots, as in Kubernetes names"
     )
 
 

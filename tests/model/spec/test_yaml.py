@@ -13,9 +13,9 @@ from tests.support.spec_problems import problems
 
 pytestmark = pytest.mark.pure
 
-NOT_DECIMAL = "as a decimal number: quote it, or write it differently"
-NO_BOOL = "is not a bool, as its tag says: remove the tag"
-NO_VALUE = "which is not allowed here: quote it"
+NOT_DECIMAL = "as a decimal number; put it in quotes, or write it as a plain decimal"
+NO_BOOL = "is tagged as bool, but has another type; remove the tag"
+NO_VALUE = "which is not allowed here; put it in quotes"
 
 
 @pytest.mark.parametrize(
@@ -23,63 +23,66 @@ NO_VALUE = "which is not allowed here: quote it"
     [
         (
             "persistence:\n  fsync: no\n",
-            ('line 2: persistence.fsync: false is not one of "always" or "everysec"; YAML reads a '
-            "bare yes, no, on or off as true or false: quote the word"),
+            ('line 2: persistence.fsync: false is not one of "always" or "everysec"; YAML '
+            "reads an unquoted yes, no, on or off as a boolean, so put it in quotes"),
         ),
         (
             "memory:\n  limit: 1e3\n",
-            ("line 2: memory.limit: 1000B is too little: an empty server needs up to 15Mi for a "
-            "rewrite, without any data; use at least 32Mi"),
+            ("line 2: memory.limit: 1000B is too low: even an empty server needs up to 15Mi "
+            "for an AOF rewrite; use at least 32Mi"),
         ),
         (
             "memory:\n  limit: 1.5e+9\n",
-            "line 2: memory.limit: 1500000000.0 is not written as a whole number",
+            "line 2: memory.limit: 1500000000.0 must be written as an integer",
         ),
         ("memory:\n  limit: 010\n", f"line 2: YAML does not read 010 {NOT_DECIMAL}"),
         (
             "memory:\n  limit: 0o10\n",
-            "line 2: memory.limit: '0o10' is not a quantity of bytes such as 512Mi or 1.5Gi",
+            "line 2: memory.limit: '0o10' is not a valid size. Use a value such as 512Mi or 1.5Gi",
         ),
         ("memory:\n  limit: 0x10\n", f"line 2: YAML does not read 0x10 {NOT_DECIMAL}"),
         ("memory:\n  limit: 1_000\n", f"line 2: YAML does not read 1_000 {NOT_DECIMAL}"),
         ("memory:\n  limit: 1:30\n", f"line 2: YAML does not read 1:30 {NOT_DECIMAL}"),
         ("memory:\n  limit: 1:30.5\n", f"line 2: YAML does not read 1:30.5 {NOT_DECIMAL}"),
-        ("name: a\nmemory: {}\nname: b\n", 'line 3: "name" is repeated; it is already in line 1'),
-        ("a: &x 1\nb: *x\n", "line 2: aliases are not supported: repeat the value"),
-        ("a: &a {x: *a}\n", "line 1: aliases are not supported: repeat the value"),
+        ("name: a\nmemory: {}\nname: b\n", 'line 3: duplicate key "name", first defined on line 1'),
+        ("a: &x 1\nb: *x\n", "line 2: YAML aliases are not supported; repeat the value instead"),
+        ("a: &a {x: *a}\n", "line 1: YAML aliases are not supported; repeat the value instead"),
         (
             "memory:\n\tlimit: 1Gi\n",
-            "line 2: not a spec in YAML: a tab where YAML requires spaces",
+            "line 2: invalid YAML: use spaces instead of a tab",
         ),
         (
             "memory:\nname: redis\n",
-            "line 1: memory: it is empty: add keys, or {}, or remove it",
+            "line 1: memory: the value is empty; add keys, or {}, or remove the key",
         ),
         (
             "memory:\n  limit:\n\nname: redis\n",
-            "line 2: memory.limit: it is empty: add a value, or remove it",
+            "line 2: memory.limit: the value is empty; add a value, or remove the key",
         ),
         (
             "name: a\n---\nname: b\n",
-            "line 2: not a spec in YAML: a second document; a spec has only one",
+            "line 2: found a second YAML document, but a config file can only contain one",
         ),
         (
             "- name: redis\n",
-            ('line 1: [{"name": "redis"}] is not of type "object": a spec is keys and values, such '
-            "as name: redis"),
+            ('line 1: [{"name": "redis"}] is not of type "object"; the config file must '
+            "contain keys and values, such as name: redis"),
         ),
         (
             "redis\n",
-            ('line 1: "redis" is not of type "object": a spec is keys and values, such as '
-            "name: redis"),
+            ('line 1: "redis" is not of type "object"; the config file must contain keys and '
+            "values, such as name: redis"),
         ),
-        ("name: a\nmemory: \x00\n", "line 2: not a spec in YAML: unacceptable character U+0000"),
-        ("name: a\n\x1b[2J\n", "line 2: not a spec in YAML: unacceptable character U+001B"),
-        ('name: "a\\tb"\n', "line 1: it contains U+0009, an invisible character"),
-        ('name: "a\\u200bb"\n', "line 1: it contains U+200B, an invisible character"),
-        ('"a\\nb": 1\n', "line 1: it contains a line break"),
-        ('"\\ud800": 1\n', "line 1: it contains half of a character"),
-        ("memory:\n  <<: {}\n", "line 2: merge keys (<<) are not supported: repeat the values"),
+        ("name: a\nmemory: \x00\n", "line 2: invalid YAML: the character U+0000 is not allowed"),
+        ("name: a\n\x1b[2J\n", "line 2: invalid YAML: the character U+001B is not allowed"),
+        ('name: "a\\tb"\n', "line 1: found an invisible character (U+0009)"),
+        ('name: "a\\u200bb"\n', "line 1: found an invisible character (U+200B)"),
+        ('"a\\nb": 1\n', "line 1: line breaks are not allowed here"),
+        ('"\\ud800": 1\n', "line 1: found an unpaired Unicode surrogate"),
+        (
+            "memory:\n  <<: {}\n",
+            "line 2: merge keys (<<) are not supported; repeat the values instead",
+        ),
         (
             "name: !!python/object/apply:os.system [id]\n",
             "line 1: a python/object/apply:os.system is not allowed here",
@@ -90,15 +93,18 @@ NO_VALUE = "which is not allowed here: quote it"
         ("name: 2026-99-99\n", f"line 1: YAML reads '2026-99-99' as a timestamp, {NO_VALUE}"),
         (
             f"memory: {{limit: {'9' * 5000}}}\n",
-            f"line 1: {'9' * 60}… is too large for 64 bits",
+            f"line 1: {'9' * 60}… does not fit in 64 bits",
         ),
-        ("on: 1\n", "line 1: a key must be a plain word"),
-        ("name: !!float x\n", "line 1: 'x' is not a float, as its tag says: remove the tag"),
+        ("on: 1\n", "line 1: keys must be plain strings"),
+        (
+            "name: !!float x\n",
+            "line 1: 'x' is tagged as float, but has another type; remove the tag",
+        ),
         ("name: !!bool maybe\n", f"line 1: 'maybe' {NO_BOOL}"),
-        ("name: !!null x\n", "line 1: 'x' is not a null, as its tag says: remove the tag"),
+        ("name: !!null x\n", "line 1: 'x' is tagged as null, but has another type; remove the tag"),
         (
             "name: [\n",
-            "line 2: not a spec in YAML: expected the node content, but found '<stream end>'",
+            "line 2: invalid YAML: expected the node content, but found '<stream end>'",
         ),
     ],
 )  # fmt: skip
@@ -113,18 +119,21 @@ def test_first_key_excludes_the_byte_order_mark():
 @pytest.mark.slow
 @pytest.mark.parametrize("opening", ["[", "{a: ", "- ", "? "])
 def test_rejects_deep_nesting_at_the_limit(opening):
-    assert problems(opening * 10_000) == "line 1: not a spec in YAML: nested too deeply"
+    assert problems(opening * 10_000) == "line 1: invalid YAML: nested too deeply"
 
 
 def test_an_alias_bomb_is_refused_before_it_is_expanded():
     levels = [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]" for n in range(1, 30)]
     assert problems("\n".join(["a0: &a0 [lol]", *levels])) == (
-        "line 2: aliases are not supported: repeat the value"
+        "line 2: YAML aliases are not supported; repeat the value instead"
     )
 
 
 def test_oversized_text_is_not_parsed():
-    assert problems("a" * (10 << 20)) == "line 1: longer than 64 KiB, the maximum for a spec"
+    assert (
+        problems("a" * (10 << 20))
+        == "line 1: the file is larger than 64 KiB, the maximum for a config file"
+    )
 
 
 def test_errors_shorten_long_values():

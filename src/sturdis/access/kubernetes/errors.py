@@ -121,7 +121,7 @@ def _not_found(
         create = commands.kubectl("create", "namespace", what.namespace, namespace="")
         return ClusterError(
             "cluster.not_found",
-            f"namespace {what.namespace}, which {what} needs, does not exist",
+            f"namespace {what.namespace} does not exist, so it cannot contain {what}",
             why=message,
             do="create the namespace, or ask your cluster administrator to, then try again:\n"
             f"  {create}",

@@ -23,10 +23,13 @@ SECONDS = 30.0
 LOOK_SECONDS = 1.0
 
 BEHIND = re.compile(
-    r"falls behind, and tries again: (?P<what>the archive at .*)\n +why: +(?P<why>.*)"
+    r"falls behind, and tries again: (?P<what>.*the (?:archive|backup) at .*)\n +why: +(?P<why>.*)"
 )
 UP_TO_DATE = "up to date again"
-"""Patterns for the archiver's log messages, which cli/archive/notices.py writes."""
+"""Patterns for the archiver's log messages, which cli/archive/notices.py writes.
+
+Older images call the backup "the archive".
+"""
 
 
 class Archiving(Struct, frozen=True):

@@ -463,7 +463,7 @@ class Spec(Section, frozen=True):
         Meta(
             description="Extra labels for every object and for the pod. Default none. "
             "kube-prometheus-stack only finds alerts and monitors that are labeled release: "
-            "ITS-RELEASE-NAME."
+            "ITS-NAME."
         ),
     ] = msgspec.field(default_factory=dict)
     annotations: Annotated[

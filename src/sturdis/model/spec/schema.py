@@ -174,7 +174,7 @@ def _quantity_error(value: Any) -> str:
         units.parse_bytes(value)
     except ValueError as error:
         return str(error)
-    return f"{_shown(value)} is not a valid size; use a value such as 512Mi or 1.5Gi"
+    return f"{_shown(value)} is not a valid size. Use a value such as 512Mi or 1.5Gi"
 
 
 def _shown(value: object) -> str:
