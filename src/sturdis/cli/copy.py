@@ -27,8 +27,8 @@ def command(output: Output, target: str | None, folder: Path, place: Place) -> N
 
     Rewrites the append-only file and copies it to DIR, which must be empty or new. The server keeps
     running, but needs enough disk space for a second append-only file. The copy contains every
-    write that was acknowledged before it started. To start a server from the copy, run
-    `sturdis up --data DIR`.
+    write that was acknowledged before it started. To start a server from the copy, use
+    `up --data DIR`.
 
     Requires Redis 7 or later. The server must run on this machine, or in a pod that you select with
     --context.

@@ -62,7 +62,7 @@ class DrillCommand(TargetCommand):
             [OPTION],
             metavar="TARGET",
             help="Server to run the drill on: `local` for a temporary server, or `up` or a Redis "
-            "URL for a server started with `sturdis up --drills` (default: local).",
+            "URL for a local server started with `up --drills` (default: local).",
         )
 
 

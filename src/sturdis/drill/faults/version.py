@@ -188,7 +188,7 @@ def up(server: str, data: Path) -> str:
             timeout=UP_ENDS_WITHIN,
         )  # fmt: skip
     except subprocess.TimeoutExpired as error:
-        what = f"`sturdis up` neither started nor reported an error for {data}"
+        what = f"the local server neither started nor reported an error for {data}"
         raise not_served(f"timed out after {UP_ENDS_WITHIN:g}s", what) from error
     if code := ERROR.search(result.stderr):
         return code[1]
