@@ -1,7 +1,7 @@
 """The plan, question and report of a restore of jobs: `queues restore` and `restore --queue`."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -17,10 +17,9 @@ from sturdis.access.bullmq.restore_file import Saved, read
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.queues.changes import logged
-from sturdis.cli.queues.export import job_progress
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import spinner
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.health.doctor.judge.advice import queue_task
 from sturdis.model.bullmq.queues import Queue, queue_values
@@ -29,6 +28,7 @@ from sturdis.model.commands import PLAIN, Commands, literally
 from sturdis.queues import restore
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
+from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import counted
 
 SHOWN = 8
@@ -55,15 +55,15 @@ class Origin:
     """Where the jobs of an export file came from, and what that adds to the plan and the result."""
 
     heading: Sequence[str] = ()
-    """The first lines of the plan."""
+    """Sentences on where the jobs come from."""
     values: Mapping[str, object] = field(default_factory=dict)
     """Further fields for JSON."""
     notes: Sequence[str] = ()
-    """The last lines of the plan."""
+    """The last notes of the plan. An indented line in a note is a command."""
     prepare: Callable[[Link], None] = lambda _link: None
     """Called after the user has agreed, before the first job is written."""
     closing: Sequence[str] = ()
-    """The last lines of the result."""
+    """The last notes of the result."""
     again: bool = False
     """Whether to restore jobs even if they may have run since they were saved."""
     skipped: int = 0
@@ -88,23 +88,25 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     with (
         server.link() as link,
         scripts.allowed(link, refusal),
-        spinner("comparing the jobs with the server"),
+        progress.spinner("Comparing the jobs with the server"),
     ):
         plan = planning.plan(link, path, saved, options)
-    lines = [*origin.heading, *plan_lines(plan, origin, server.commands), *origin.notes]
-    lines.append(f"into     {server.described}")
+    shown_plan = screen.sections(
+        plan_text(plan, origin, server.commands),
+        screen.paragraph(f"Destination: {server.described}"),
+    )
     values = {"target": server.name, "dry_run": choices.dry_run, **origin.values}
     values |= plan_values(plan, origin)
     if choices.dry_run:
-        output.answer(values, "\n".join(lines))
+        output.answer(values, screen.sections(shown_plan, screen.DRY_RUN))
         return OK
     result, mapping = Restored.of(plan), None
     # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
     # ones with the same deduplication id.
     if plan.is_empty and not (plan.duplicates and choices.yes):
-        summary = lines
+        summary = shown_plan
     else:
-        output.text("\n".join(lines), err=True)
+        output.text(shown_plan + "\n", err=True)
         do = "run the same command again with --yes"
         cli_output.ask("Restore them?", yes=choices.yes, refused="nothing was restored", do=do)
         mapping = _write_mapping(output, server, plan.renamed)
@@ -114,11 +116,14 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
             )
         if taken_meanwhile := set(result.renamed) - set(plan.renamed):
             mapping = _write_mapping(output, server, [*taken_meanwhile], mapping)
-        summary = [*_summary(result, origin, mapping, server.commands)]
-        summary += () if plan.is_empty else origin.closing
+        closing = () if plan.is_empty else origin.closing
+        summary = screen.sections(
+            _result_headline(result),
+            notes_text((*_summary(result, origin, mapping, server.commands), *closing)),
+        )
     for warning in _warnings(result):
         output.warning(warning)
-    output.answer(values | _result_values(result, origin, mapping), "\n".join(summary))
+    output.answer(values | _result_values(result, origin, mapping), summary)
     is_incomplete = result.conflicts or result.duplicates or result.uncertain or result.not_undone
     return CHECK_FAILED if is_incomplete and not saved.reasons <= {*LOST} else OK
 
@@ -130,12 +135,12 @@ def _restore(
     log_entry: dict[str, object] = {"jobs": 0, "queues": [*map(str, plan.saved.releases)]}
     if origin.saved:
         log_entry["export"] = str(path.absolute())
-    template = f"restored {{:,}} of {plan.jobs.total():,} jobs; after Ctrl-C, run the command again"
-    with logged(output, "restore", server, log_entry), job_progress(output, template) as show:
+    doing = "Restoring (after Ctrl-C, run it again to continue)"
+    with logged(output, "restore", server, log_entry), progress.task(output, doing) as show:
 
         def record_progress(restored: int) -> None:
             log_entry["jobs"] = restored
-            show(restored)
+            show(doing, restored, plan.jobs.total(), "jobs")
 
         if not plan.is_empty:
             origin.prepare(link)
@@ -160,28 +165,55 @@ def _write_mapping(
         return None
 
 
+def plan_text(plan: Plan, origin: Origin, commands: Commands = PLAIN) -> str:
+    """Return what a restore changes, and what it leaves out."""
+    total, by_queue = plan.jobs.total(), [*_by_queue(plan).items()]
+    headline = f"{counted(total, 'job')} will be restored" if total else "No jobs to restore"
+    rows = (
+        (str(queue), f"{sum(states.values()):,}", _by_state(states))
+        for queue, states in by_queue[:SHOWN_QUEUES]
+    )
+    return screen.sections(
+        screen.lines(screen.headline(headline), notes_text(origin.heading)),
+        screen.table(("queue", "jobs", "states"), rows, right={"jobs"}),
+        notes_text((*plan_lines(plan, origin, commands), *origin.notes)),
+    )
+
+
+def _by_state(states: Mapping[str, int]) -> str:
+    return ", ".join(f"{number:,} {state}" for state, number in states.items())
+
+
+def notes_text(notes: Iterable[str]) -> str:
+    """Return sentences, and the indented commands between them."""
+    return "\n".join(
+        screen.command(line.strip()) if line.startswith(COMMAND_INDENT) else screen.paragraph(line)
+        for note in notes
+        for line in note.split("\n")
+    )
+
+
 def plan_lines(
     plan: Plan, origin: Origin | None = None, commands: Commands = PLAIN
 ) -> Iterator[str]:
-    """Yield what a restore changes, and what it leaves out."""
-    origin, by_queue = origin or Origin(), [*_by_queue(plan).items()]
-    for queue, states in by_queue[:SHOWN_QUEUES]:
-        by_state = ", ".join(f"{number:,} {state}" for state, number in states.items())
-        yield f"restores {queue}: {by_state}"
-    if more := by_queue[SHOWN_QUEUES:]:
-        jobs = sum(sum(states.values()) for _queue, states in more)
-        yield f"restores {counted(jobs, 'job')} of {len(more):,} more queues; --json lists all"
-    if not plan.jobs:
-        yield "restores no jobs"
+    """Yield the notes on what the table of a plan does not show."""
+    if more := [*_by_queue(plan).values()][SHOWN_QUEUES:]:
+        jobs = counted(sum(sum(states.values()) for states in more), "job")
+        yield f"Not shown: {jobs} in {counted(len(more), 'more queue')}. Use --json to list all."
     if plan.schedulers:
-        yield f"         {counted(plan.schedulers, 'scheduler')}"
+        yield f"{counted(plan.schedulers, 'scheduler')} will be restored."
     if plan.settings:
-        yield f"         missing settings or counters of {counted(len(plan.settings), 'queue')}"
+        queues = counted(len(plan.settings), "queue")
+        yield f"Missing settings or job ID counters will be restored for {queues}."
     for queue in plan.pauses:
-        yield f"         the pause of {queue}; `{sturdis()} queues resume` ends it"
+        yield (
+            f"{queue} will be paused, as it was before. Use `{sturdis()} queues resume` to "
+            "resume it."
+        )
     if plan.saved.fixes:
-        yield f"undoes   {plan.saved.fixes:,} fixes, unless they are undone or their jobs have run"
-    yield from _exceptions(plan, origin)
+        fixes = counted(plan.saved.fixes, "fix", "fixes")
+        yield f"{fixes} will be undone, unless that was done already or the jobs have run."
+    yield from _exceptions(plan, origin or Origin())
     yield from _waiting_parents(plan.failed_children, commands)
 
 
@@ -190,87 +222,105 @@ def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Ite
     if not children:
         return
     parents = [*dict.fromkeys(units.printable(child.parent) for child in children)]
-    yield f"stuck    {counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)})"
-    yield "         in waiting-children, until you retry the children that return as failed:"
+    yield (
+        f"{counted(len(parents), 'parent')} ({units.listed(parents, SHOWN)}) will stay in "
+        "waiting-children until you retry the children that are restored as failed:"
+    )
     ids: dict[Queue, list[str]] = {}
     for child in children[:SHOWN_CHILDREN]:
         ids.setdefault(child.queue, []).append(child.id)
     for queue, child_ids in ids.items():
-        yield f"         {queue_task(commands, 'retry', queue, *literally(child_ids))}"
-    others = "names the other children, and " if children[SHOWN_CHILDREN:] else ""
-    check = commands.sturdis("queues check")
-    yield f"         {check}\n           {others}shows how to release or fail the parents instead"
+        yield f"  {queue_task(commands, 'retry', queue, *literally(child_ids))}"
+    others = "list the other children, or to " if children[SHOWN_CHILDREN:] else ""
+    yield f"To {others}see how to release or fail the parents instead, run:"
+    yield f"  {commands.sturdis('queues check')}"
 
 
 def _exceptions(plan: Plan, origin: Origin) -> Iterator[str]:
-    """Yield the plan's lines about jobs that are renamed, skipped or without a parent."""
+    """Yield the plan's notes about jobs that are renamed, skipped or without a parent."""
     if plan.renamed:
-        yield f"renames  {_ids(plan.renamed)} whose ids other jobs have, to ID-TIMESTAMP"
+        yield (
+            f"{_ids(plan.renamed)} will get a new ID of the form ID-TIMESTAMP, "
+            "because another job now has the old one."
+        )
     if damaged := plan.saved.damaged:
         cause = units.shortened(escaped(plan.saved.causes[damaged[0]]))
-        yield f"skips    {numbered_lines(damaged)}, which cannot be read: {cause}"
+        yield f"Skipping {numbered_lines(damaged)}, which cannot be read: {cause}"
     if present := plan.present + origin.skipped:
-        yield f"skips    {counted(present, 'job')} that the server has, or that ran since"
-    yield from _left_out(Restored.of(plan), origin, "skips   ")
+        jobs = counted(present, "job that already exists or has", "jobs that already exist or have")
+        yield f"Skipping {jobs} already run."
+    yield from _left_out(Restored.of(plan), origin, "Skipping")
     if parents := plan.parents_gone_on:
         named = units.listed([*map(units.printable, parents)], SHOWN)
-        yield f"warning  {counted(len(parents), 'parent')} ({named}) already ran or vanished"
-        yield "         their children return, but no parent waits for their results"
+        yield (
+            f"{counted(len(parents), 'parent')} ({named}) already ran or disappeared. "
+            "The children will be restored, but no parent is waiting for their results."
+        )
 
 
-def _left_out(result: Restored, origin: Origin, label: str) -> Iterator[str]:
-    """Yield lines about skipped jobs, with the option that would restore them."""
+def _left_out(result: Restored, origin: Origin, verb: str) -> Iterator[str]:
+    """Yield notes about skipped jobs, with the option that would restore them."""
 
-    def advice(option: str, effect: str) -> str:
+    def advice(option: str, purpose: str) -> str:
         if origin.repeat:
-            return f"{origin.repeat} {option}    {effect}"
-        return f"         {option} {effect}"
+            return f"{purpose}, run:\n  {origin.repeat} {option}"
+        return f"{purpose}, add {option}."
 
     if result.conflicts:
-        yield f"{label} {_ids(result.conflicts)} whose ids are in use by other jobs"
+        yield f"{verb} {_ids(result.conflicts)}, because another job now has the same ID."
     if result.duplicates:
-        yield f"{label} {_ids(result.duplicates)} whose deduplication ids were used again"
+        yield f"{verb} {_ids(result.duplicates)}, because the deduplication ID was used again."
     if result.in_flows:
-        yield f"         and {result.in_flows:,} more of their flows"
+        yield f"{verb} {counted(result.in_flows, 'more job')} in the same flows."
     if result.conflicts or result.duplicates:
-        yield advice("--new-ids", "restores them too")
+        yield advice("--new-ids", "To restore them too")
     if result.before:
         jobs = counted(result.before, "job")
-        yield f"{label} {jobs} that may have run: restored before, or never removed"
+        yield f"{verb} {jobs} that may have run already (restored before, or never removed)."
     if result.uncertain:
-        yield f"{label} {_ids(result.uncertain)} that the file calls unchanged, but are gone"
-        yield "         whether a worker took them, or the task failed halfway, is unknown"
+        yield (
+            f"{verb} {_ids(result.uncertain)} that the file lists as unchanged but the server no "
+            "longer has. It is unknown whether a worker took them or the command failed halfway."
+        )
     if origin.repeat and (result.before or result.uncertain):
-        yield advice("--again", "restores them even if they have run")
+        yield advice("--again", "To restore them even if they have run")
+
+
+def _result_headline(result: Restored) -> str:
+    schedulers = f" and {counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
+    return screen.headline(f"Restored {counted(result.back, 'job')}{schedulers}", "green")
 
 
 def _summary(
     result: Restored, origin: Origin, mapping: Path | None, commands: Commands
 ) -> Iterator[str]:
-    schedulers = f" and {counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
-    yield f"restored {counted(result.back, 'job')}{schedulers}"
     if result.undone:
-        yield f"undid    {result.undone:,} fixes"
+        yield f"Undid {counted(result.undone, 'fix', 'fixes')}."
     if result.renamed:
-        where = f"; the new ids are in {mapping}" if mapping else ""
-        yield f"renamed  {_ids(result.renamed)} to ID-TIMESTAMP{where}"
-    yield from _left_out(result, origin, "left out")
+        where = f" The new IDs are listed in {mapping}" if mapping else ""
+        yield f"{_ids(result.renamed)} got a new ID of the form ID-TIMESTAMP.{where}"
+    yield from _left_out(result, origin, "Skipped")
     yield from _waiting_parents(result.failed_children, commands)
 
 
 def _warnings(result: Restored) -> Iterator[str]:
     for queue in result.not_paused:
-        yield f"{queue} was paused before; it is in use again, and has not been paused"
+        yield f"{queue} used to be paused. It was not paused again, because it is now in use."
     if result.stuck_parents:
         yield (
-            f"children of {counted(result.stuck_parents, 'parent')} are not on the server: restore"
-            " their queues too, or if they were left out as restored before, add --again"
+            f"the children of {counted(result.stuck_parents, 'parent')} are not on the server. "
+            "Restore their queues too. If they were skipped as restored before, add --again."
         )
     if went_on := len(result.parents_gone_on):
-        yield f"restored children find no waiting parent: {went_on:,} already ran, or are gone"
-    yield from (units.shortened(escaped(line)) for line in result.not_undone[:SHOWN])
+        parents = counted(went_on, "parent")
+        yield (
+            f"no parent is waiting for some restored children: {parents} already ran or "
+            "disappeared."
+        )
+    yield from (units.shortened(escaped(line), 200) for line in result.not_undone[:SHOWN])
     if more := result.not_undone[SHOWN:]:
-        yield f"{len(more):,} more fixes could not be undone; --json lists all"
+        fixes = counted(len(more), "more fix", "more fixes")
+        yield f"{fixes} could not be undone. Use --json to list all."
 
 
 def numbered_lines(numbers: Sequence[int]) -> str:

@@ -13,6 +13,7 @@ from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.restore import jobs as restore_jobs
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
 from sturdis.data.archive.stores.key_periods import ADD_KEY
@@ -32,32 +33,31 @@ FindLeftOut = Callable[[Collection[Queue]], Sequence[LeftOut]]
 """Given the restored queues, returns the losses in databases that the target does not cover."""
 
 _FATES = {
-    "ran": ("skips", "that ran since", ""),
-    "expired": ("skips", "that had finished, and that the queue has dropped since", ""),
-    "later": ("skips", "that another accident deleted", ""),
+    "ran": "Skipping {} that already ran.",
+    "expired": "Skipping {} that had finished, and that the queue has since removed.",
+    "later": "Skipping {} that another bulk deletion removed.",
     "restored_before": (
-        "skips",
-        "that were restored before, and may have run since",
-        "--again restores them anyway",
+        "Skipping {} that may have run after an earlier restore. To restore them anyway, add "
+        "--again."
     ),
-    "removed": ("skips", "that the application removed", "--include-removed restores them too"),
+    "removed": (
+        "Skipping {} that the application removed. To restore them too, add --include-removed."
+    ),
     "vanished": (
-        "unknown",
-        "that left in a gap of the backup, and may have run or been deleted",
-        "they are left out; --include-removed restores them too",
+        "Skipping {} that disappeared during a gap in the backup, and may have run or been "
+        "deleted. "
+        "To restore them too, add --include-removed."
     ),
     "reused": (
-        "skips",
-        "whose custom ids or deduplication ids were used again",
-        "--new-ids restores them too",
+        "Skipping {} whose custom ID or deduplication ID was used again. "
+        "To restore them too, add --new-ids."
     ),
     "interrupted": (
-        "running",
-        "that workers had, and may have finished",
-        f"they return as failed, for `{sturdis()} queues retry`; --rerun-active runs them again",
+        "Workers were processing {}, and may have finished. These jobs are restored as failed, so "
+        "that you can retry them with `queues retry`. To run them again now, add --rerun-active."
     ),
 }
-"""For each reason why a job is not restored as it was: a label, a description and advice."""
+"""For each reason why a job is not restored as it was: a note, with a place for the jobs."""
 
 
 def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
@@ -98,7 +98,7 @@ def recover_queues(
         saved = export_reader.read(path) if recovery.outcomes else export_reader.Saved()
     names = _searched(request.queues, server.address.db if server and left_out else None)
     if not recovery.outcomes:
-        what = f"whether anything was deleted from {names} is unknown, so nothing was restored"
+        what = f"cannot tell whether anything was deleted from {names}, so nothing was restored"
         if recovery.unopened:
             raise ArchiveError("archive.key", what, why=str(recovery.unopened), do=ADD_KEY)
         source.require_coverage(request, recovery, what, has_server=server is not None)
@@ -107,12 +107,13 @@ def recover_queues(
         values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
         output.value(values | restore_jobs.plan_values(plan))
     elif recovery.outcomes:
-        unseen = "unknown  which of them the server has, and which ids are in use: add --into"
-        lines = (*origin.heading, *restore_jobs.plan_lines(plan, origin), *origin.notes, unseen)
-        output.text("\n".join(lines))
+        unseen = "To see which of these jobs the server has, and which IDs are in use, add --into."
+        output.text(screen.lines(restore_jobs.plan_text(plan, origin), screen.paragraph(unseen)))
     else:
-        nothing = f"nothing  was deleted from {names} {source.extent}"
-        output.text("\n".join((*origin.heading, nothing, *origin.notes)))
+        nothing = screen.headline(f"Nothing was deleted from {names} {source.extent}")
+        output.text(
+            screen.lines(nothing, restore_jobs.notes_text((*origin.heading, *origin.notes)))
+        )
     return status
 
 
@@ -129,14 +130,17 @@ def _advising_other_databases(find_left_out: FindLeftOut) -> Iterator[None]:
     except ArchiveError as error:
         if error.code == "archive.moment":
             for part in find_left_out(())[:SHOWN]:
-                error.do += f"\nto restore {part}:\n{part.command}"
+                error.do += f"\nTo restore {part}, run:\n  {part.command}"
         raise
 
 
 def _find(source: Source, request: Request, server: Reached | None, path: Path) -> Found:
     if server is None:
         return source.find(request, None, path, show_copying)
-    with server.link() as link, scripts.allowed(link, f"{server.name} refuses to show its queues"):
+    with (
+        server.link() as link,
+        scripts.allowed(link, f"{server.name} does not allow reading its queues"),
+    ):
         return source.find(request, link, path, show_copying)
 
 
@@ -152,17 +156,17 @@ def origin_of(
     closing = []
     if paused and server:
         resume = server.commands.sturdis("queues resume", "--restored")
-        closing.append(f"paused   {units.listed(paused, SHOWN)}; to let workers go on: {resume}")
+        closing.append(
+            f"Paused {units.listed(paused, SHOWN)}. To let workers continue, run:\n  {resume}"
+        )
     missing = [*_unwritable_lines(found, store), *_left_out_lines(left_out)]
     if missing:
-        closing.append(
-            "missing  some lost jobs are not restored; the plan above says how to get them"
-        )
+        closing.append("Some lost jobs were not restored. The plan above shows how to get them.")
     values = {"store": store, "other_databases": [part.values() for part in left_out]}
     return restore_jobs.Origin(
         heading=[*source.heading(found)],
         values=values | _values(found) | source.values(found),
-        notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"from     {store}"],
+        notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"Backup: {store}"],
         prepare=partial(pauses.pause, outcomes=found.outcomes),
         conclude=partial(note_restored, outcomes=found.outcomes),
         closing=closing,
@@ -173,62 +177,65 @@ def origin_of(
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
     """Yield the plan's lines on jobs and schedulers that are skipped, or restored differently."""
-    for fate, (label, description, advice) in _FATES.items():
+    for fate, note in _FATES.items():
         if number := sum(outcome.jobs[fate] for outcome in outcomes):
             ids = _ids(outcomes, [outcome.examples.get(fate, ()) for outcome in outcomes])
-            yield f"{label:8} {units.counted(number, 'job')}{ids} {description}"
-            yield from [f"         {advice}"] if advice else []
+            yield note.format(units.counted(number, "job") + ids)
     names = [outcome.removed_schedulers for outcome in outcomes]
     if number := sum(map(len, names)):
-        schedulers = f"{units.counted(number, 'scheduler')}{_ids(outcomes, names)}"
-        yield f"skips    {schedulers} that the application removed"
-        yield "         --include-removed restores them too"
+        yield _FATES["removed"].format(units.counted(number, "scheduler") + _ids(outcomes, names))
 
 
 def _limits(recovery: Found) -> Iterator[str]:
     """Yield the plan's caveats: unknown outcomes, queues to pause, and accidents not undone."""
     if recovery.unopened:
-        yield f"unknown  {recovery.unopened}"
+        yield f"Unknown: {recovery.unopened}"
     doubtful = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]
     for outcome in doubtful[:SHOWN]:
         why = "were deleted with it" if outcome.was_deleted else "have a gap"
         jobs = units.counted(outcome.jobs["unknown"], "job")
-        yield f"unknown  whether {jobs} of {outcome.queue.short} ran since: its events {why}"
-        yield f"         may have run{_ids([outcome], [outcome.examples.get('unknown', ())])}"
-    if len(doubtful) > SHOWN:
-        yield f"unknown  the same for {len(doubtful) - SHOWN:,} more queues; --json lists all"
+        ids = _ids([outcome], [outcome.examples.get("unknown", ())])
+        yield (
+            f"{jobs}{ids} in {outcome.queue.short} may have run already: the queue's events {why}."
+        )
+    if more := len(doubtful[SHOWN:]):
+        yield f"The same applies to {units.counted(more, 'more queue')}. Use --json to list all."
     if doubtful:
-        yield "         those that did will run again"
+        yield "Any of these jobs that did run will run again."
     if number := sum(outcome.deduplicated for outcome in recovery.outcomes):
         jobs = units.counted(number, "deduplicated job")
-        yield f"unknown  whether the application has added {jobs} again, and that has run"
+        yield f"It is unknown whether the application has since added and run {jobs} again."
     if paused := [str(outcome.queue) for outcome in recovery.outcomes if outcome.pause_as]:
-        yield f"pauses   {units.listed(paused, SHOWN)}, until you resume; --no-pause does not"
+        queues = units.listed(paused, SHOWN)
+        yield f"Pausing {queues} until you resume. To prevent that, add --no-pause."
     for other in recovery.others[:SHOWN]:
-        yield f"leaves   {times.shown(other.time_ms)}  {other.what}; see --to {other.point}"
-    if len(recovery.others) > SHOWN:
-        yield f"leaves   {len(recovery.others) - SHOWN:,} more accidents; --json lists all"
+        yield f"Not restored: {other.what} at {times.shown(other.time_ms)}. See --to {other.point}"
+    if more := len(recovery.others[SHOWN:]):
+        yield f"Not restored: {units.counted(more, 'more bulk deletion')}. Use --json to list all."
 
 
 def _left_out_lines(left_out: Sequence[LeftOut]) -> Iterator[str]:
     for part in left_out[:SHOWN]:
-        yield f"leaves   {part}, since the address names another database; to restore them:"
-        yield f"         {part.command}"
-    if len(left_out) > SHOWN:
-        yield f"leaves   {len(left_out) - SHOWN:,} more losses of other databases; --json lists all"
+        yield (
+            f"Not restored: {part}, because the address selects another database. To restore them:"
+        )
+        yield f"  {part.command}"
+    if more := len(left_out[SHOWN:]):
+        losses = units.counted(more, "more loss", "more losses")
+        yield f"Not restored: {losses} in other databases. Use --json to list all."
 
 
 def _unwritable_lines(recovery: Found, store: str) -> Iterator[str]:
     ids = [outcome.unwritable for outcome in recovery.outcomes]
     if not any(ids):
         return
-    jobs = f"{units.counted(sum(map(len, ids)), 'job')} of Bull{_ids(recovery.outcomes, ids)}"
-    yield f"lacks    {jobs}: a restore of queues cannot write ids that are keys of BullMQ"
+    jobs = f"{units.counted(sum(map(len, ids)), 'Bull job')}{_ids(recovery.outcomes, ids)}"
+    yield f"Cannot restore {jobs} into a queue, because the IDs collide with BullMQ's key names."
     accidents = [event for event in recovery.events if event.kind != "remove"] or recovery.events
     point = accidents[0].position if len(accidents) == 1 else "TIME"
-    yield "         a whole restore brings them back:"
-    yield f"         {PLAIN.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
-    yield f"         `{sturdis()} archive status` reports them until you accept their loss"
+    yield "A full restore brings them back:"
+    yield f"  {PLAIN.sturdis('restore', store, '--to', point, '--into', 'DIR')}"
+    yield f"Until you acknowledge the loss, `{sturdis()} archive status` keeps reporting it."
 
 
 def _back_already(recovery: Found) -> int:
@@ -241,7 +248,7 @@ def _ids(outcomes: Sequence[Outcome], by_queue: Sequence[Sequence[str]]) -> str:
         for outcome, jobs in zip(outcomes, by_queue, strict=True)
         for job in jobs
     ]
-    return f" (id{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})" if ids else ""
+    return f" (ID{'s' * (len(ids) > 1)} {units.listed(ids, SHOWN)})" if ids else ""
 
 
 def _values(recovery: Found) -> dict[str, object]:

@@ -18,6 +18,8 @@ INDENT = "  "
 GAP = 2
 """Spaces between two columns."""
 
+DRY_RUN = "Dry run: nothing was changed."
+
 _LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red"}
 
 

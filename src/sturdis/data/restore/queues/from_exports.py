@@ -88,12 +88,14 @@ class ExportsSource:
     def heading(self, found: Found) -> Iterator[str]:
         """See `Source.heading`."""
         for accident in found.accidents[:SHOWN]:
-            kind = accident.kind or "jobs left unseen"
-            yield f"undoes   {kind}, noticed at {times.shown(accident.noticed_ms)}"
+            kind = accident.kind or "an unknown cause"
+            yield f"Deleted by {kind}, noticed at {times.shown(accident.noticed_ms)}."
         if len(found.accidents) > SHOWN:
-            yield f"undoes   {len(found.accidents) - SHOWN:,} more; --json lists all"
+            yield f"Not shown: {len(found.accidents) - SHOWN:,} more. Use --json to list all."
         if unsaved := sum(accident.unsaved for accident in found.accidents):
-            yield f"lacks    {units.counted(unsaved, 'job')} whose data was not yet backed up"
+            yield (
+                f"Cannot restore {units.counted(unsaved, 'job')} whose data was not yet backed up."
+            )
         bulls = [
             str(outcome.queue)
             for outcome in found.outcomes
@@ -101,13 +103,16 @@ class ExportsSource:
         ]
         if bulls and found.exports:
             since = times.shown(max(found.exports))
-            yield f"unknown  which jobs of {units.listed(bulls, SHOWN)} were removed since {since}"
-            yield "         Bull does not publish that, so cancelled jobs of that time return too"
+            yield (
+                f"It is unknown which jobs of {units.listed(bulls, SHOWN)} were removed since "
+                f"{since}."
+            )
+            yield "Bull does not report removals, so jobs cancelled since then are restored too."
         if found.exports and (not found.is_journaled or len(found.accidents) < len(found.exports)):
             time_ms = min(found.exports)
             age = units.lasting((clock.now_ms() - time_ms) / 1000)
-            yield f"export   {times.shown(time_ms)}, {age} ago"
-            yield "         jobs that were added after it are not in it, and may not return"
+            yield f"Using the export from {times.shown(time_ms)} ({age} ago)."
+            yield "Jobs added after that export may not be restored."
         if found.since_ms is not None and found.since_ms < found.start_ms:
             yield f"exports  begin at {times.shown(found.start_ms)}, after the time that you named"
             yield (

@@ -160,19 +160,19 @@ class StreamSource:
     def heading(self, found: Found) -> Iterator[str]:
         """See `Source.heading`."""
         if found.since_ms is not None:
-            yield f"since    {times.shown(found.since_ms)}"
+            yield f"Searched the backup from {times.shown(found.since_ms)}."
         accidents = [event for event in found.events if event.kind != "remove"]
         for event in accidents[:SHOWN]:
-            yield f"undoes   {times.shown(event.time_ms)}  {event}"
+            yield f"Deleted at {times.shown(event.time_ms)}: {event}"
         if len(accidents) > SHOWN:
-            yield f"undoes   {len(accidents) - SHOWN:,} more; --json lists all"
+            yield f"Not shown: {len(accidents) - SHOWN:,} more. Use --json to list all."
         for gap in found.gaps[:SHOWN]:
-            yield f"gap      {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
+            yield f"Gap in the backup: {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
         if found.gaps:
-            yield "         jobs added in a gap are unknown; a lost job that ran in one runs again"
+            yield "Jobs added during a gap are not backed up. Lost jobs that ran in one run again."
         if found.since_ms is not None and found.since_ms < found.start_ms:
-            yield f"archive  begins at {times.shown(found.start_ms)}"
-        yield f"archive  ends at {times.shown(found.end_ms)}"
+            yield f"The backup starts at {times.shown(found.start_ms)}."
+        yield f"The backup ends at {times.shown(found.end_ms)}."
 
     def values(self, found: Found) -> dict[str, object]:
         """See `Source.values`."""
