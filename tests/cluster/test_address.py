@@ -281,7 +281,7 @@ def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, mac
             lost(cluster, node)
             assert "is unknown" in doctor(deployed, spec=shut_out).find("node.silent")["seen"]
             refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes", spec=shut_out)
-            assert f"node {node} is not off" in refused.stderr
+            assert f"node {node} is not powered off" in refused.stderr
         machine.crash(node)
         follow_advice(deployed, machine, PODS[0], node)
         assert redis(deployed, "get", "job") == "1"

@@ -43,7 +43,7 @@ def taints(cluster: Cluster, node: str) -> set[str]:
 @pytest.mark.thorough
 def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deployed):
     here = node_of(deployed)
-    for node, told in ((here, "is not off"), ("node9", "no node node9")):
+    for node, told in ((here, "is not powered off"), ("node9", "no node named node9")):
         refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
         assert (refused.returncode, error_code(refused)) == (18, "cluster.node")
         assert told in refused.stderr
@@ -61,7 +61,7 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
         assert "answers" in told["what"]
         refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
         assert (refused.returncode, error_code(refused)) == (18, "cluster.node")
-        assert "answers through the API server" in refused.stderr
+        assert "responds through the API server" in refused.stderr
     cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     assert uid_of(deployed) == before
     assert OUT_OF_SERVICE not in taints(cluster, node)

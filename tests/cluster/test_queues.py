@@ -76,7 +76,7 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
     (row,) = queues()["queues"]
     assert (row["queue"], row["failed"], row["delayed"]) == ("mails", 10, 10)
     assert queues("show", "mails")["failures"][0]["jobs"] == 10
-    assert "failed jobs of bull:mails" in {one["what"] for one in queues("memory")["shares"]}
+    assert "failed jobs in bull:mails" in {one["what"] for one in queues("memory")["shares"]}
     found = queues("find", "mails", "--reason", "timeout", "--state", "failed", "--limit", "3")
     assert len(found["jobs"]) == 3
     first = found["jobs"][0]["fields"]["data"]
@@ -85,8 +85,8 @@ def test_every_task_works_on_a_deployment(deployed, tmp_path):
     removed = sturdis(
         "queues", "remove", "mails", "--state", "failed", "--yes", *place(deployed), cwd=tmp_path
     )
-    (undoing,) = re.findall(r"(?m)^sturdis (.*)\n  puts them back$", removed.stdout)
-    assert sturdis(*shlex.split(undoing), "--yes").stdout == "restored 9 jobs\n"
+    (undoing,) = re.findall(r"(?m)^To restore the jobs, run:\n  sturdis (.*)$", removed.stdout)
+    assert sturdis(*shlex.split(undoing), "--yes").stdout == "Restored 9 jobs\n"
     assert queues("promote", "mails", "--yes")["jobs"] == 10
     assert queues("clean", "mails", "--yes")["jobs"] == 10
     assert queues("pause", "mails", "--why", "test")["changed"]

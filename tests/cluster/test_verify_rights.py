@@ -44,7 +44,7 @@ def test_missing_permission_is_named_and_its_checks_are_unknown(guarded):
         "bullmq.job": f"permission to get secret/{SECRET}",
         "memory.overcommit": f"permission to get pods/exec of {POD}",
         "metrics": f"permission to get pods/portforward of {POD}",
-        "cluster.address": "permission to delete pods",
+        "cluster.address": "may not delete pods",
         "cluster.monitor": "permission to get servicemonitor/redis",
         "cluster.drift": "permission to get servicemonitor/redis",
     }.items():

@@ -130,7 +130,7 @@ def test_where_filter_needs_no_extra_install(project):
     where = 'data.to.startsWith("b")'
     inside = f"node examples/bullmq/mails.mjs add && {STURDIS} queues find --where '{where}'"
     done = project.run(f'{STURDIS} up --ephemeral -- sh -c "$INSIDE"', "--setenv", "INSIDE", inside)
-    assert "1 jobs of 3" in done.stdout or "1 job of 3" in done.stdout, done.stdout
+    assert "1 match in mails (3 jobs searched)" in done.stdout, done.stdout
 
 
 @pytest.mark.tier("redis-server")

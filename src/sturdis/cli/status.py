@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 def command(output: Output) -> int:
     """Show the status of local servers.
 
-    Lists each server started with `sturdis up` on this machine, with its URL, uptime, memory usage
-    and data directory.
+    Lists each server that `up` is running on this machine, with its URL, uptime, memory usage and
+    data directory.
 
     Exit code: 1 if no server is running, or if a server or sentinel is not responding.
     """

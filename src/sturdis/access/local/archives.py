@@ -74,9 +74,7 @@ def of_running_up(target: str | None = None) -> str:
             "the location can only be detected for a local server, and none is running"
         ) from error
     if up is None:
-        raise _no_store(
-            "the location can only be detected for a server that was started with `sturdis up`"
-        )
+        raise _no_store("the location can only be detected for a server that Sturdis runs locally")
     if up.archive:
         return up.archive
     if earlier := recall(Path(up.at.data)):

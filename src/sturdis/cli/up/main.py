@@ -86,7 +86,7 @@ PORT = click.IntRange(0, 65535)
 @click.option(
     "--adopt",
     is_flag=True,
-    help="Take over a server that was left running when `sturdis up` was killed.",
+    help="Take over a server that was left running when Sturdis was killed.",
 )
 @click.option(
     "--promote",
@@ -98,13 +98,13 @@ PORT = click.IntRange(0, 65535)
 @click.option(
     "--drills",
     is_flag=True,
-    help="Allow fault injection with `sturdis drill`. Drills can destroy data.",
+    help=f"Allow fault injection with `{sturdis()} drill`. Drills can destroy data.",
 )
 @click.option("--board", is_flag=True, help="Also run the bull-board web UI, from ./node_modules.")
 @click.option(
     "--watch",
     is_flag=True,
-    help="Also run `sturdis watch` and its dashboard. Alerts are sent to $STURDIS_NOTIFY.",
+    help="Also run `watch` and its dashboard. Alerts are sent to $STURDIS_NOTIFY.",
 )
 @click.option(
     "--watch-port",

@@ -179,10 +179,7 @@ def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterErr
     if foreign:
         yield applied_by_others(
             foreign[0][0],
-            why=", ".join(
-                ", ".join(f"{ref} (managed by {_makers(manifest)})" for ref, manifest in foreign)
-                for ref, manifest in foreign
-            ),
+            why=", ".join(f"{ref} (managed by {_makers(manifest)})" for ref, manifest in foreign),
             do="use another name or namespace in sturdis.yaml. Or review the changes and take "
             "over the existing objects:\n"
             f"  {facts.adopt_command}",

@@ -46,7 +46,7 @@ class Engine(Section, frozen=True):
         Literal["redis", "valkey"],
         Meta(
             description="Server to run: redis or valkey. Default redis. Both are tested "
-            "(docs/decisions/servers.md). `sturdis up` uses a local binary instead: see "
+            "(docs/decisions/servers.md). The `up` command uses a local binary: see "
             "--server."
         ),
     ] = "redis"
