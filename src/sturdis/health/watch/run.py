@@ -42,7 +42,6 @@ from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
-from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
 from sturdis.text.redaction import without_passwords
 
@@ -425,7 +424,7 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
 
 def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
     do = error.do
-    if has_answered and f"`{sturdis()} up` starts" in do:  # a new, empty server would be no cure
+    if has_answered and error.code == "target.unreachable":  # the address is known to be right
         do = (
             "it has answered at this address before: see whether it runs and can be reached. If it "
             "has stopped, its log says why; start it again with the same data"

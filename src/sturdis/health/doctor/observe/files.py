@@ -125,7 +125,7 @@ def _look_at_other_form(
     _read_base(folder / newest.name, reading, is_live=is_live, is_last=True)
     command = forms.conversion(str(folder), newest)
     note = data.other_form(
-        newest.name, "" if is_live else f"{forms.look_first(contents)}\n{command}"
+        newest.name, "" if is_live else f"{forms.look_first(contents)}\n  {command}"
     )
     return DataFiles(
         str(folder), is_live, tuple(reading.problems), reading.torn, reading.unread,
