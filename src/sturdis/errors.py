@@ -92,7 +92,7 @@ CODES: Mapping[str, str] = {
     "drill.log_lost": "cannot read or write the drill's job log",
     "drill.log_damaged": "a log, journal or record is corrupt",
     "drill.load_failed": "a load process failed to start, or exited",
-    "drill.not_ours": "the server was not started by `sturdis up`",
+    "drill.not_ours": "the server was not started by `up` on this machine",
     "drill.not_served": "the server did not recover in time",
     "drill.not_marked": "the server does not allow drills",
     "drill.unknown": "no drill has this name",

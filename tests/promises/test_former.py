@@ -35,7 +35,7 @@ def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     done = Today(tmp_path).run(
         "up", "--ephemeral", *EMBEDDED, "--drills", "--", sys.executable, example
     )
-    assert " processed, 0 LOST\n" in done.stdout
+    assert " processed, 0 lost\n" in done.stdout
     assert "pass          kills 2, as expected" in done.stdout
     assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
 

@@ -80,12 +80,13 @@ EXAMPLES = (
 _MODULES = {
     "archive": "archive.main",
     "cli": "redis_cli.main",
+    "completion": "completion_script",
     "doctor": "doctor.main",
     "queues": "queues.main",
     "restore": "restore.main",
     "up": "up.main",
 }
-"""The verbs that have a folder in `cli/`. Each other verb is one file."""
+"""The verbs whose module in `cli/` has another name."""
 
 VERBS = {
     verb: (f"sturdis.cli.{_MODULES.get(verb, verb)}", summary)

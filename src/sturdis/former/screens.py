@@ -9,7 +9,7 @@ LOOK_SECONDS = 1.0
 SAMPLE = 100
 
 
-def queue_names(_ctx: object, _parameter: object, _typed: str) -> list[str]:
+def queue_names(ctx: object, _parameter: object, typed: str) -> list[str]:  # noqa: ARG001  as released
     """Return no candidates: completion does not connect to a server."""
     return []
 

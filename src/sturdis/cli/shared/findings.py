@@ -4,7 +4,6 @@ import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from sturdis import former
 from sturdis.cli.shared.terminal import columns, paint
 from sturdis.text.pasteable import commands_last, wrapped
 
@@ -87,6 +86,3 @@ def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
 def _below(label: str, text: str, width: int) -> Sequence[str]:
     lines = [line for part in text.split("\n") for line in wrapped(part, width - len(label))]
     return [label + lines[0], *(" " * len(label) + line for line in lines[1:])]
-
-
-former.forward(__name__)
