@@ -28,7 +28,7 @@ from tests.support.servers import start_server
 from tests.support.watching import waiting
 
 COMMANDS = Commands(address="redis://app@jobs:6379/2", password_file="secret")
-TARGET = "--target redis://app@jobs:6379 --password-file secret"
+TARGET = "redis://app@jobs:6379 --password-file secret"
 EXPORT = f"sturdis queues export {TARGET} --output saved-jobs.jsonl"
 RESTORE = f"sturdis queues restore {TARGET} saved-jobs.jsonl"
 

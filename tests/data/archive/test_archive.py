@@ -143,7 +143,7 @@ def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
     first, last = run.list_chains(str(store))
     assert not first.problems
     assert not last.problems
-    with pytest.raises(ArchiveError, match="cannot be restored") as ambiguous:
+    with pytest.raises(ArchiveError, match="cannot restore this point") as ambiguous:
         restore(store, str(end), tmp_path / "which")
     assert f"--to {first.positions[1]}" in ambiguous.value.do
     with restored(store, "latest", tmp_path / "latest") as again:
@@ -222,7 +222,7 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
             assert archiver.next(Followed).anew
     first, second, _third = run.list_chains(str(store))
     nearest = layout.shown_time(first.end_ms)
-    assert f"if it was then, --to {nearest}" in unknown.value.do
+    assert f"during that gap, pass --to {nearest}" in unknown.value.do
     assert restore(store, nearest, tmp_path / "first").keys == 1
     (gap,) = restore(store, "before:flushall", tmp_path / "second").gaps
     assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
@@ -262,10 +262,12 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
             server.call("SET", "a", "live")
             wait_until_stored(server)
             refused = sturdis("archive", "run", url(second), str(store))
-            assert "is the archive of another server" in refused.stderr
+            assert "belongs to another server" in refused.stderr
             assert f"sturdis archive run --adopt {url(second)} {store}" in refused.stderr
             adopting = sturdis("archive", "run", "--adopt", url(second), str(store))
-            assert "another archiver writes to" in adopting.stderr, "although the first is idle"
+            assert "another backup process is writing to" in adopting.stderr, (
+                "although the first is idle"
+            )
             write(server, 1)
             wait_until_stored(server)
         (chain,) = run.list_chains(str(store))
@@ -290,7 +292,7 @@ def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
         stage.call("REPLICAOF", "NO", "ONE")
         with writing(server):
             refused = sturdis("archive", "run", url(stage), str(store))
-        assert "another archiver writes to" in refused.stderr
+        assert "another backup process is writing to" in refused.stderr
         write(server, 2)
         wait_until_stored(server)
 
@@ -527,7 +529,7 @@ def test_deleted_archive_is_reported_and_not_recreated(tmp_path):
         wait_until_stored(server)
         folder.rename(tmp_path / "unmounted")
         write(server, 2)
-        assert "is gone" in archiver.next(Interrupted).why
+        assert "no longer exists" in archiver.next(Interrupted).why
         assert not folder.exists()
         where = (tmp_path / "unmounted").as_uri()
         status = sturdis("archive", "status", where, "--target", url(server))

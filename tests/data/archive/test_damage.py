@@ -126,7 +126,7 @@ def test_a_store_that_refuses_or_is_silent_gives_no_pass(site):
         archiver.next(Followed)
         write(site, "a")
     limited, (chain,) = Limited(str(site.folder)), segments.chains(site.store)
-    with pytest.raises(ArchiveError, match="cannot be used"):
+    with pytest.raises(ArchiveError, match="cannot access the backup"):
         ChainWatch(limited, chain, 1).require_snapshot()
     corrupt(site)
     assert damage.recheck(limited).advice == damage.NOT_RECORDED
@@ -143,7 +143,7 @@ def test_time_like_number_is_an_offset_only_at_a_command_boundary(site):
     assert f":{end}" in sturdis(*look, str(end)).stdout
     refused = sturdis(*look, str(end - 1))
     assert error_code(refused) == "usage.moment"
-    assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02} " in refused.stderr
+    assert f"--to {(end - 1) // 100}:{(end - 1) % 100:02}. " in refused.stderr
 
 
 def test_resume_hint_names_the_replaced_server(site):

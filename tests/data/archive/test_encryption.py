@@ -202,7 +202,7 @@ def test_each_rotated_key_restores_its_own_period(site):
     ):
         assert error_code(sturdis(*words, site.store)) == "archive.key", words
     chains = json.loads(succeeds("archive", "list", site.store, "--json", *new))
-    assert ["another key" in str(one["problems"]) for one in chains] == [True, False]
+    assert ["a different key" in str(one["problems"]) for one in chains] == [True, False]
     status = json.loads(sturdis("archive", "status", site.store, "--json", *new).stdout)
     assert status["encryption"]["recipients"] == sorted([site.new.public, site.safe.public])
     (earlier,) = status["encryption"]["earlier"]

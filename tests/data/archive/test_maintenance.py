@@ -159,6 +159,6 @@ def test_up_maintains_its_archive_and_doctor_and_metrics_see_the_store(store, tm
         wait_until(lambda: "\nsturdis_archive_healthy 1" in metrics(), "the archive is healthy")
         assert diagnoses() == []
         (tmp_path / "archive").rename(tmp_path / "unmounted")
-        assert "there is no archive" in diagnoses()[0]
+        assert "there is no backup" in diagnoses()[0]
         wait_until(lambda: "\nsturdis_archive_healthy 0" in metrics(), "the loss is noticed")
         (tmp_path / "unmounted").rename(tmp_path / "archive")

@@ -68,7 +68,7 @@ def test_a_download_does_not_mix_two_versions_of_an_object(link, store):
     with BadLink(link.target) as other:
         os.environ["AWS_ENDPOINT_URL"] = f"http://{LOOPBACK}:{other.port}"
         open_store(str(store)).upload("large", [LARGE[::-1]])
-    with pytest.raises(ArchiveError, match="cannot be used"):
+    with pytest.raises(ArchiveError, match="cannot access the backup"):
         b"".join(chunks)
 
 
@@ -112,7 +112,7 @@ def test_a_store_that_stays_silent_is_an_error(link, tmp_path):
     link.fault, link.times = "silent", 1000
     with pytest.raises(ArchiveError) as caught:
         S3Store(buckets.BUCKET, tmp_path.name, silence=0.1).objects()
-    assert "did not answer in time" in caught.value.why
+    assert "the request timed out" in caught.value.why
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ def test_an_unexpected_error_in_the_journal_ends_the_archiver(site):
 
     site.plant("mails", 1)
     store = StoreWithABug(site.address)
-    with pytest.raises(RuntimeError, match="the journal has crashed"):
+    with pytest.raises(RuntimeError, match="the change log recorder crashed"):
         Exporter(at_address(site.url), store, break_the_journal).run(threading.Event())
 
 

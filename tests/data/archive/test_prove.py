@@ -51,7 +51,7 @@ def test_incomplete_archive_is_unhealthy(store, tmp_path):
         assert "db0: 1 keys on the server, 0 restored" in answer.stdout
     answer = sturdis("archive", "status", str(store))
     assert answer.returncode == 1
-    assert "the last restore was not what the server had" in answer.stdout
+    assert "the last restore test did not match the server" in answer.stdout
 
 
 def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):

@@ -202,8 +202,8 @@ def test_unsupported_google_credentials_are_reported_by_type(kind, source, tmp_p
     )
     with pytest.raises(ArchiveError) as caught:  # before any request
         open_store("gs://bucket/prefix")
-    assert caught.value.why.startswith(f"{source} has credentials of the type {kind} (")
-    assert "key file of a service account" in caught.value.do
+    assert caught.value.why.startswith(f"{source} contains credentials of type {kind} (")
+    assert "a service account's key file" in caught.value.do
     assert "secret" not in caught.value.why + caught.value.do
 
 
@@ -256,8 +256,8 @@ def test_a_profile_names_the_endpoint(tmp_path):
 @pytest.mark.parametrize(
     ("environ", "why"),
     [
-        ({"AWS_PROFILE": "typo"}, "there is no AWS profile typo"),
-        ({"AWS_PROFILE": "expired"}, "gave no credentials"),
+        ({"AWS_PROFILE": "typo"}, "the AWS profile typo does not exist"),
+        ({"AWS_PROFILE": "expired"}, "returned no credentials"),
         ({"AWS_CA_BUNDLE": "/nowhere.pem"}, "/nowhere.pem cannot be read"),
     ],
 )

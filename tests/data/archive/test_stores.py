@@ -222,7 +222,7 @@ def test_a_google_bucket_that_breaks_the_contract_gets_no_data(bucket):
     store = open_store("gs://open/prefix")
     with pytest.raises(ArchiveError) as caught:
         store.create("data", b"jobs")
-    assert "in a trial, it replaced an object" in caught.value.why
+    assert "in a test, it replaced an object" in caught.value.why
     assert store.objects() == []
 
 

@@ -12,7 +12,7 @@ from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.segments import read_object
 from sturdis.data.archive.stores.opening import open_store
 from tests.support.archives import SETTINGS, archiving, wait_until_stored
-from tests.support.running import error_code, sturdis
+from tests.support.running import commands_in, error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -39,8 +39,8 @@ def test_up_suggests_the_restore_for_a_lost_volume(tmp_path):
     shutil.rmtree(data)
     refused = sturdis(*map(str, up), "true")
     assert error_code(refused) == "archive.moment"
-    advice = refused.stderr.partition("do:  sturdis ")[2].partition("\n")[0]
-    assert sturdis(*shlex.split(advice)).returncode == 0
+    advice = commands_in(refused.stderr)[0]
+    assert sturdis(*shlex.split(advice)[1:]).returncode == 0
     assert sturdis(*map(str, (*up, PROGRAM)), "cli", "exists", "lost").stdout.strip() == "0"
 
 

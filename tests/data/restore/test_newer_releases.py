@@ -169,7 +169,7 @@ def test_a_whole_restore_names_the_keys_that_need_a_newer_server(tmp_path):
         for place in (url(twin), str(tmp_path / "folder")):
             answer = sturdis("restore", store, "--to", "latest", "--into", place, "--yes")
             assert error_code(answer) == "data.newer_server"
-            assert "hold faces (module type vectorset), rows (array)\n" in answer.stderr
+            assert "store faces (module type vectorset), rows (array)\n" in answer.stderr
             assert "redis-server=8.8" in answer.stderr
         assert twin.call("DBSIZE") == 0
         assert not (tmp_path / "folder").exists()
@@ -212,7 +212,7 @@ def test_status_fails_while_a_key_needs_a_newer_server(tmp_path):
         with pytest.raises(DataError, match="only the queues"):
             prove.prove(url(live), store, None)
         assert "seats (array)" in problems()
-        assert "the last proof could not run: only the queues" in problems()
+        assert "the last restore test could not run: only the queues" in problems()
         live.call("DEL", "seats")
         assert prove.prove(url(live), store, None).differences == ()
         assert problems() == ""

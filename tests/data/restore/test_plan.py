@@ -76,11 +76,11 @@ def test_the_last_snapshot_before_a_moment_is_used():
     [
         ((), Latest(), "wait"),
         (BOTH, AtTime(999), "--to 1970-01-01T00:00:01.000Z"),
-        (BOTH, AtTime(5_000), "--to 1970-01-01T00:00:01.500Z, or --to 1970-01-01T00:00:09.000Z"),
+        (BOTH, AtTime(5_000), "--to 1970-01-01T00:00:01.500Z or --to 1970-01-01T00:00:09.000Z"),
         (BOTH, AtOffset(51), "a:0 to 40"),
         (BOTH, AtOffset(51, "b"), "b:0 to 20"),
         (BOTH, AtOffset(30), "--to a:30 or --to b:30"),
-        (BOTH, UpTo(20, ("c", "0")), "the store of its archive"),
+        (BOTH, UpTo(20, ("c", "0")), "the location of this server's backup"),
         ((chain("a", 0, 6, 4),), Latest(), "--to 1970-01-01T00:00:00.200Z"),
         ((chain("a", 0, 6, 4),), AtTime(350), "--to 1970-01-01T00:00:00.200Z"),
         ((chain("a", 0, 6, 4),), AtTime(450), "--to 1970-01-01T00:00:00.200Z"),
@@ -211,7 +211,7 @@ def test_parses_machine_time_formats(text, expected):
 def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
     with pytest.raises(UsageError, match="ambiguous") as caught:
         plan.parse_moment("0601")
-    assert "--to 06:01 " in caught.value.do
+    assert "--to 06:01. " in caught.value.do
     offsets = [plan.parse_moment(text).offset for text in ("0", f"{601:015}", "3f9a:0601")]
     assert offsets == [0, 601, 601]
 
@@ -219,7 +219,7 @@ def test_a_leading_zero_is_refused_unless_the_number_is_clearly_an_offset():
 def test_rejects_ambiguous_local_time():
     with pytest.raises(UsageError) as caught:
         plan.parse_moment("2026-10-25 02:30 Europe/Berlin")
-    assert "add the offset" in caught.value.why
+    assert "Add the UTC offset" in caught.value.why
 
 
 def test_number_is_an_offset_if_archived_and_otherwise_a_time():

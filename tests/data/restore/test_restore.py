@@ -168,7 +168,7 @@ def test_up_restores_lost_data_from_its_archive(store, tmp_path):
     with running("--data", str(tmp_path / "other")) as other:
         other.cli("set", "greeting", "of another server")
     with running("--data", str(tmp_path / "other"), "--archive", str(store)) as other:
-        assert "of another server" in other.next_event("archive-failed")["what"]
+        assert "belongs to another server" in other.next_event("archive-failed")["what"]
         with archiving(int(other.url.rpartition(":")[2]), store, claimed=True) as archiver:
             assert archiver.next(Followed).anew
     subprocess.run(["rm", "-rf", tmp_path / "data"], check=True)
@@ -261,7 +261,7 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
         server.call("CONFIG", "SET", "maxmemory", "1gb", "maxmemory-policy", "allkeys-lru")
         evicts = sturdis(*command, "--yes")
         assert (refusal(evicts), server.call("DBSIZE")) == ("target.refused", 0)
-        assert "may delete what is restored" in evicts.stdout
+        assert "could evict the restored data" in evicts.stdout
         server.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
         answer = sturdis(*command, "--yes")
         assert answer.returncode == 0, answer
@@ -269,7 +269,7 @@ def test_restores_into_an_idle_running_server(store, tmp_path):
         assert server.call("FCALL", "answer", 0) == 42
         assert refusal(sturdis(*command, "--yes")) == "target.in_use"
         server.call("FLUSHALL")
-        assert "it has functions" in sturdis(*command, "--yes").stdout
+        assert "has Redis functions" in sturdis(*command, "--yes").stdout
 
 
 def test_failed_restore_keeps_keys_changed_by_other_clients(store, tmp_path):

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -56,7 +57,7 @@ def fill(server: Server, name: str, count: int) -> None:
 
 
 def advice_of(answer: subprocess.CompletedProcess[str]) -> str:
-    return answer.stderr[answer.stderr.index("\ndo: ") + 5 :]
+    return answer.stderr[answer.stderr.index("\n  Fix:") :]
 
 
 def end(server: Server) -> None:
@@ -77,7 +78,7 @@ def test_advice_saves_in_memory_data_first(tmp_path):
         up = sturdis("up", "--data", str(data), *UP)
         (found,) = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)["findings"]
         assert error_code(told) == error_code(up) == "data.locked"
-        assert "it has 8 keys, and dump.rdb 3" in told.stderr
+        assert "It has 8 keys, while dump.rdb has 3" in told.stderr
         assert found["id"] == "persistence.appendonly"
         for other in (up.stderr, told.stderr):
             assert all(line in other for line in commands_last(found["do"]).splitlines())
@@ -98,7 +99,7 @@ def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
         server.call("SET", "only", "1")
         shutil.copy(tmp_path / "other/dump.rdb", data)
         told = sturdis("repair", str(data))
-        assert "it has 1 keys, and dump.rdb 20, so it may have started empty" in told.stderr
+        assert "It has 1 key, while dump.rdb has 20, so it may have started empty" in told.stderr
         type_all(advice_of(told))
         end(server)
     (tmp_path / "kept").mkdir()
@@ -137,7 +138,7 @@ def test_custom_named_manifest_is_not_reported_missing(tmp_path):
     assert error_code(told) == "data.manifest"
     shutil.copytree(data, copy)
     (move,) = (line.strip() for line in advice_of(told).splitlines() if " mv " in line)
-    type_line(move.partition("    ")[0].replace(str(data), str(copy)))
+    type_line(move.replace(str(data), str(copy)))
     with running("--server", "embedded", "--data", str(copy)) as up:
         assert up.cli("dbsize") == "9"
         up.cli("set", "one", "more")
@@ -313,12 +314,12 @@ def test_older_aof_is_used_only_if_chosen(tmp_path):
     program = str(binaries.find_embedded())
     for command in (("doctor", "--data", str(data)), ("repair", str(data), "--server", program)):
         assert "dump.rdb is newer than appendonlydir" in sturdis(*command).stdout
-    for choice, keys in (("    takes the newer", "5"), ("    takes the older", "2")):
+    for choice, keys in (("To use the newer", "5"), ("To use the older", "2")):
         copied = tmp_path / f"of {keys}"
         shutil.copytree(data, copied, ignore=shutil.ignore_patterns("server.log"))
         answer = sturdis("up", "--data", str(copied), *UP, "--", "true")
         assert (answer.returncode, error_code(answer)) == (11, "data.newer_snapshot")
-        (line,) = (line for line in answer.stderr.splitlines() if line.endswith(choice))
+        (line,) = re.findall(rf"{choice} .*:\n(.*)", answer.stderr)
         type_line(line)
         with running("--data", str(copied), "--server", program) as up:
             assert up.cli("dbsize") == keys
@@ -338,7 +339,7 @@ def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
     keep, back = finding["do"].splitlines()
     (data / "server.log").unlink()
     with running("--data", str(data), "--server", "embedded") as up:
-        assert "started empty beside dump.rdb" in up.ready["note"]
+        assert "started without loading the data in dump.rdb" in up.ready["note"]
     for line in (keep, back):
         type_line(line)
     with running("--data", str(data), "--server", "embedded") as up:
@@ -377,5 +378,5 @@ def test_a_server_in_a_container_is_found_and_reached_there(tmp_path):
             told = sturdis("repair", str(tmp_path))
         finally:
             process.kill()
-    enter = f"nsenter -t {process.pid} -n sturdis cli --target redis://127.0.0.1:6379 "
+    enter = f"nsenter -t {process.pid} -n sturdis cli redis://127.0.0.1:6379 "
     assert f"&& {enter}config set appendonly yes" in told.stderr

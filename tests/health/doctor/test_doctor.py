@@ -66,7 +66,7 @@ def test_uses_the_password_without_printing_it(tmp_path):
         inside = sturdis("doctor", up.url, "--password-file", str(secret), "--json")
         assert (inside.returncode, inside.stderr) == (1, ""), inside
         (one,) = (x for x in json.loads(inside.stdout)["findings"] if x["id"] == "workers.none")
-        assert f"sturdis cli --target {up.url} --password-file {secret} client list" in one["do"]
+        assert f"sturdis cli {up.url} --password-file {secret} client list" in one["do"]
         assert "not to be" not in inside.stdout
 
 
@@ -198,8 +198,8 @@ def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
         damage(path)
         found = examined(up.url)
         assert ids(found) == {"aof.damaged"}
-        assert f"{path} is whole up to byte " in told(found, "aof.damaged").seen
-        assert told(found, "aof.damaged").do.startswith("sturdis cli --target")
+        assert f"{path} is damaged after byte " in told(found, "aof.damaged").seen
+        assert told(found, "aof.damaged").do.startswith("sturdis cli redis://")
         up.cli("bgrewriteaof")
         wait_until(lambda: not path.exists(), "the rewrite")
         assert ids(examined(up.url)) == set()
@@ -243,10 +243,10 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (("--heal", "--data", "."), "--heal and --data exclude each other"),
-        (("--data", ".", "redis://127.0.0.1:1"), "two targets are named"),
-        (("--data", "/nonexistent"), "there is no folder /nonexistent"),
-        (("--node-is-off", "n", "redis://127.0.0.1:1"), "no cluster is named"),
+        (("--heal", "--data", "."), "--heal cannot be combined with --data"),
+        (("--data", ".", "redis://127.0.0.1:1"), "both a data directory and a server"),
+        (("--data", "/nonexistent"), "the directory /nonexistent does not exist"),
+        (("--node-is-off", "n", "redis://127.0.0.1:1"), "requires --context"),
         (("redis://127.0.0.1:1", "--context", "c"), "two targets are named"),
     ],
 )

@@ -54,7 +54,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         assert doctor_server.read_log(data_folder.end(rig.data)).line
         damaged = run.doctor(url).found[0]
         assert damaged.id == "aof.damaged"
-        assert f"{rig.increment()} is whole up to byte" in damaged.seen
+        assert f"{rig.increment()} is damaged after byte" in damaged.seen
         assert "bgrewriteaof    at once, before any restart" in damaged.do
 
         healed = run.heal(url, agree=lambda _plan: None)

@@ -129,7 +129,7 @@ def test_plan_requires_confirmation(tmp_path):
         answer = sturdis("doctor", "--heal", url)
         assert (answer.returncode, code_in(answer.stderr)) == (2, "usage.not_agreed")
         assert "BGREWRITEAOF" in answer.stderr
-        assert answer.stderr.endswith(f"do:  sturdis doctor {url} --heal --yes\n")
+        assert answer.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
         assert sick.misconf()
         healed = sturdis("doctor", "--heal", "--yes", url)
         assert (healed.returncode, healed.stdout[:6]) == (0, "healed"), healed.stderr
@@ -151,7 +151,7 @@ def test_reports_aof_that_cannot_be_reenabled(tmp_path):
         assert why
         error = heal.left_off("it", why, PLAIN)
         assert (error.code, why in error.why) == ("target.not_healed", True)
-        assert error.do.startswith("sturdis cli config set appendonly yes")
+        assert error.do.splitlines()[1] == "  sturdis cli config set appendonly yes"
         assert server.info("persistence")["aof_enabled"] == "0"
         assert server.call("SET", "a", "b") == b"OK", "writes are no longer held back"
         place.unlink()

@@ -292,8 +292,8 @@ def test_ignores_past_disk_slowness():
 def test_full_memory_shows_usage_and_what_can_be_deleted():
     told = full()
     assert told.id == "memory.used"
-    assert "events of bull:mails: 10000 take 54Mi\n" in told.seen
-    assert "completed of bull:mails: 90000 take 40Mi ± 1Mi" in told.seen
+    assert "events of bull:mails: 10000 take 54 MiB\n" in told.seen
+    assert "completed of bull:mails: 90000 take 40 MiB ± 1 MiB" in told.seen
     assert told.seen.index("events of") < told.seen.index("waiting of")
     assert told.do.startswith("sturdis doctor --free-memory    deletes completed jobs")
     assert "sturdis cli config set maxmemory 768mb" in told.do
@@ -307,7 +307,7 @@ def test_shows_memory_usage_without_maxmemory():
     config = healthy.CONFIG | {"maxmemory": "0"}
     told = found(replace(seen, server=replace(seen.server, config=config)))
     (unset,) = (one for one in told if one.id == "memory.maxmemory")
-    assert "events of bull:mails: 10000 take 54Mi" in unset.seen
+    assert "events of bull:mails: 10000 take 54 MiB" in unset.seen
     assert unset.do.startswith("sturdis cli config set maxmemory ")
 
 

@@ -272,7 +272,7 @@ def test_every_problem_that_harms_jobs_or_memory_is_a_diagnosis(kind):
 def test_advice_for_another_database_names_it():
     commands = Commands(address="redis://db.example:6380")
     told = advice.queue_task(commands, "retry", Queue("bull", "mails", 2))
-    assert told == "sturdis queues retry --target redis://db.example:6380/2 bull:mails"
+    assert told == "sturdis queues retry redis://db.example:6380/2 bull:mails"
 
 
 OF_BULL = replace(IDLE, has_settings=False)

@@ -128,7 +128,7 @@ async def add_large(url):
 
 @pytest.mark.slow
 def test_doctor_and_queues_show_name_the_field_that_makes_jobs_large(tmp_path):
-    fact = "the largest field is data of job 1: 293Ki"
+    fact = "the largest field is data of job 1: 293 KiB"
     with start_server(tmp_path, *SETTINGS) as server:
         asyncio.run(add_large(url_of(server)))
         assert examined(server).facts == (("bull:mails", fact),)

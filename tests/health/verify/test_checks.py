@@ -210,7 +210,9 @@ def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
     unlimited = configured(maxmemory="0", maxmemory_policy="allkeys-lru")
     do = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
     assert do.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
-    assert do.startswith("choose a SIZE in mb or gb: well above the 1Mi in use") == (size == "SIZE")
+    assert do.startswith("choose a SIZE in mb or gb: well above the 1 MiB in use") == (
+        size == "SIZE"
+    )
 
 
 def test_full_host_gets_advice_to_add_memory():

@@ -142,11 +142,11 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_claim(put("status", "capacity", "storage", value="5Gi")),
-            "cluster.claim", Verdict.FAIL, "growing to 10Gi",
+            "cluster.claim", Verdict.FAIL, "growing to 10 GiB",
         ),
         (
             with_claim(put("spec", "resources", "requests", "storage", value="20Gi")),
-            "cluster.claim", Verdict.WARN, "growing to 20Gi",
+            "cluster.claim", Verdict.WARN, "growing to 20 GiB",
         ),
         (
             seen(claim=None), "cluster.claim", Verdict.FAIL, "data-redis-0 does not exist",

@@ -128,7 +128,7 @@ def test_reports_fault_of_another_master_with_its_node(tmp_path):
         assert checked["bullmq.release"]["seen"].startswith(f"{node}: BullMQ 6.2.0")
         advice = checked["memory.policy"]["do"]
         assert "leave it" not in advice, "a master without queues is not a cache of its own"
-        assert all(f"--target {url(one)} config set" in advice for one in (named, other))
+        assert all(f"sturdis cli {url(one)} config set" in advice for one in (named, other))
         assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
 
         _found, ids = problems("--target", url(named))

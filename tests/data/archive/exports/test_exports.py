@@ -126,7 +126,7 @@ def test_the_advice_resumes_a_queue_of_another_database(site):
     site.server.call("SWAPDB", 0, 3)
     site.export()
     site.server.call("FLUSHALL")
-    type_line(site.try_restore("--queue", "mails").stdout.partition("workers go on: ")[2])
+    type_line(site.try_restore("--queue", "mails").stdout.partition("workers continue, run:\n")[2])
     site.server.call("SWAPDB", 0, 3)
     assert (waiting(site.server), is_paused(site.server)) == (["1", "2"], False)
 
@@ -141,14 +141,14 @@ def test_rejects_unsupported_operations(site, tmp_path):
         assert "--queue" in answer.stderr
     for point in ("before:drain", "before:obliterate", "3f9a1b2c:12", "2001-01-01 00:00"):
         assert error_code(site.try_restore("--queue", "mails", "--to", point)) == "archive.moment"
-    assert "it has mails" in site.try_restore("--queue", "mail").stderr
+    assert "it contains mails" in site.try_restore("--queue", "mail").stderr
 
     with start_server(tmp_path / "other") as server:
         other = Site(server, site.address)
         with pytest.raises(SturdisError, match="another server"):
             other.export()
         assert "not of this server" in other.archive("status", status=1)["problems"][0]
-    with pytest.raises(SturdisError, match="holds something else"):
+    with pytest.raises(SturdisError, match="already contains other data"):
         Site(site.server, tmp_path).export()
     site.store.upload(records.object_name(site.times()[0], records.RECORD), [b'{"format": 2}'])
     assert error_code(sturdis("archive", "status", site.address)) == "format.newer"
@@ -216,7 +216,7 @@ def test_bull_jobs_missing_after_a_gap_are_listed_and_restorable(site, which):
         assert answer.returncode == 0, answer.stderr
         return answer.stdout
 
-    assert "--include-removed restores them" in restore("--dry-run")
+    assert "To restore them too, add --include-removed" in restore("--dry-run")
     assert json.loads(restore("--dry-run", "--json", "--include-removed"))["jobs"] == 5
     done = json.loads(restore("--json"))
     assert sorted(job["id"] for job in done["vanished"]) == ["1", "2", "3", "4"]
@@ -255,7 +255,10 @@ def test_jobs_lost_twice_are_restored_twice(site):
 
         app("await queue('mails').drain();")
     site.server.call("XTRIM", "bull:mails:events", "MAXLEN", 0)
-    assert "--again restores them" in site.try_restore("--queue", "mails", "--dry-run").stdout
+    assert (
+        "To restore them anyway, add --again"
+        in site.try_restore("--queue", "mails", "--dry-run").stdout
+    )
     assert site.restore()["jobs"] == 0
     assert site.restore("--again")["jobs"] == 5
     assert is_paused(site.server)
@@ -275,7 +278,7 @@ def test_after_an_obliterate_the_queue_returns_paused(site, package):
 
         keys = site.server.call("DBSIZE")
         planned = site.try_restore("--queue", "mails", "--dry-run")
-        assert "unknown  whether" in planned.stdout
+        assert "may have run already" in planned.stdout
         assert site.server.call("DBSIZE") == keys
         done = site.restore("--to", "before:obliterate")
         assert done["export_ms"] == before.time_ms
@@ -462,7 +465,7 @@ def test_a_cluster_is_exported_whole_or_not_at_all(tmp_path):
         assert len(waiting(servers[1], f"bull:{far}")) == 10
 
         servers[1].call("ACL", "SETUSER", "default", "-scan")
-        with pytest.raises(SturdisError, match="only a part"):
+        with pytest.raises(SturdisError, match="only some of the queues"):
             site.export()
     assert site.times() == (record.time_ms,)
 

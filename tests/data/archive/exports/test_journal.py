@@ -170,7 +170,7 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_pat
     with start_server(tmp_path / "new") as new:
         listed = sturdis("restore", site.address, "--into", f"redis://{LOOPBACK}:{new.port}")
         assert "only if that one is gone" in " ".join(listed.stdout.split())
-        assert "archive of every write" not in listed.stderr
+        assert "replication mode" not in listed.stderr
         type_line(listed.stdout.splitlines()[-1] + " --yes")
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 

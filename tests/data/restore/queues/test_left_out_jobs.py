@@ -53,7 +53,7 @@ def test_restore_into_one_database_names_the_command_for_the_others(kind, tmp_pa
         answer = sturdis(*advised.replace(site.url, url).split()[1:], "--yes", "--no-pause")
         assert (answer.returncode, waiting(site)) == (0, [0, 20, 0]), answer.stderr
         assert "bull:mails (database 0), bull:mails (database 5)" in answer.stderr
-        assert "some lost jobs are not restored" in answer.stdout
+        assert "Some lost jobs were not restored" in answer.stdout
         type_line(f"{restore_command(answer.stderr)} --yes")
     assert waiting(site) == [20, 20, 20]
 
@@ -119,11 +119,11 @@ def test_reports_bull_jobs_named_like_bullmq_keys(tmp_path, stack):
             "bull",
         )
         exported = sturdis("queues", "export", site.url, "--output", str(tmp_path / "jobs.jsonl"))
-        assert "left out 3 jobs of bull:old" in exported.stderr
+        assert "skipped 3 jobs in bull:old" in exported.stderr
         site.server.call("FLUSHALL")
         site.catch_up()
         plan = sturdis("restore", site.address, "--all-queues", "--into", site.url, "--yes").stderr
-    assert "3 jobs of Bull (ids events, marker, meta)" in plan
+    assert "3 Bull jobs (IDs events, marker, meta)" in plan
     assert site.unfinished("old") == 1
     whole = re.search(r"sturdis (restore .*) --into DIR", plan)[1].split()
     assert re.search(r"\b4 (waiting|jobs)", sturdis(*whole, "--dry-run").stdout)

@@ -156,7 +156,7 @@ def test_dry_run_lists_the_losses_if_the_latest_point_cannot_be_loaded(tmp_path)
         lose_twice(site)
         answer = restore(site, "--dry-run", "--json", "--server", str(tmp_path / "no-such-binary"))
     assert answer.returncode == 0, answer.stdout
-    assert "the latest restore point cannot be loaded" in answer.stderr
+    assert "cannot load the latest restore point" in answer.stderr
     assert [loss["jobs"] for loss in json.loads(answer.stdout)["losses"]] == [30, 5]
 
 
@@ -252,7 +252,7 @@ def test_pauses_only_with_named_jobs_that_may_have_run(site):
         assert (doubtful, is_paused) == ([], False)
     else:  # the flush took the events that would tell
         assert (sorted(doubtful), is_paused) == (["1", "2", "3"], True)
-        assert f"may have run (ids {', '.join(doubtful)})" in plan
+        assert f"(IDs {', '.join(doubtful)}) in orders may have run already" in plan
 
 
 @pytest.mark.pure

@@ -212,8 +212,8 @@ def test_restored_queues_match_a_server_without_the_accident(twins, tmp_path, ac
             plan = backup.restore(*which).stderr
     assert content(twins.live, tmp_path / "live") == content(twins.twin, tmp_path / "twin"), plan
     if source == "exports":
-        assert "added after it are not in it" in plan
-        assert accident not in ("obliterate", *DISASTERS) or "unknown  whether" in plan
+        assert "Jobs added after that export may not be restored" in plan
+        assert accident not in ("obliterate", *DISASTERS) or "may have run already" in plan
 
 
 def adding(*numbers, queue="mails"):
@@ -269,7 +269,9 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
         newest.live.call("FLUSHALL")
         unknown = backup.restore("--queue", "biling", status=19).stderr
         assert "did you mean {app}:billing" in unknown
-        assert re.search(r"no queue biling since its oldest point, \d{4}-\d\d-\d\d", unknown)
+        assert re.search(
+            r"no queue biling since its oldest restore point \(\d{4}-\d\d-\d\d", unknown
+        )
         assert "one:twice" in backup.restore("--queue", "twice", status=2).stderr
         backup.restore("--queue", "billing", "--to", since)
     assert waiting(newest.live, "{app}:billing") == [1]
@@ -305,7 +307,7 @@ def test_restores_all_queues_after_server_and_archiver_crash(newest, tmp_path):
         backup.catch_up()
     newest.restart_empty()
     newest.run(adding(4))
-    assert "a lost job that ran in one runs again" in backup.restore("--all-queues").stderr
+    assert "Lost jobs that ran in one run again" in backup.restore("--all-queues").stderr
     assert waiting(newest.live, f"bull:mails{newest.number}") == [1, 2, 4]
     assert waiting(newest.live, f"bull:reports{newest.number}") == [3]
 
@@ -335,7 +337,7 @@ def test_reports_parent_whose_active_child_is_restored_as_failed(
         backup.catch_up()
         newest.live.call("FLUSHALL")
         done = backup.restore("--all-queues")
-    retry = f"sturdis queues retry --target {newest.url} bull:{mails} kid"
+    retry = f"sturdis queues retry {newest.url} bull:{mails} kid"
     for said in (done.stderr, done.stdout):
         assert f"1 parent (bull:{reports}:top)" in said
         assert retry in said

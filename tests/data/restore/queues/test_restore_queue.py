@@ -205,7 +205,7 @@ def test_removed_jobs_are_listed_and_return_only_on_request(site):
     before = site.content()
     site.app("await queue('mails').drain()")
     answer = site.try_restore("--queue", "mails", "--to", since)
-    assert "skips    1 job (id 1) that the application removed" in answer.stderr
+    assert "Skipping 1 job (ID 1) that the application removed" in answer.stderr
     assert site.content() == before
     assert site.restore("--to", since, "--include-removed")["counts"] == {"waiting": 1}
 
@@ -229,15 +229,15 @@ def test_a_deletion_that_the_archive_may_have_missed_is_unknown(tmp_path):
         server.call("HSET", "bull:mails:meta", "opts.maxLenEvents", 10_000)
         with archiving(server, store) as archiver:
             archiver.next(Followed)
-            assert "nothing  was deleted" in site.try_restore(*undo).stdout
+            assert "Nothing was deleted" in site.try_restore(*undo).stdout
         after_end = site.try_restore(*undo)
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
             archiver.next(Followed)
             in_gap = site.try_restore(*undo)
-    for answer, why in ((after_end, "the archive ends at"), (in_gap, "nothing was archived")):
+    for answer, why in ((after_end, "the backup ends at"), (in_gap, "nothing was backed up")):
         assert (answer.returncode, answer.stdout) == (19, "")
-        assert "is unknown" in answer.stderr
+        assert "cannot tell whether anything was deleted" in answer.stderr
         assert why in answer.stderr
 
 
@@ -315,7 +315,7 @@ def test_job_restored_and_run_during_a_gap_is_not_restored_again(tmp_path):
             finish = ("LREM", "bull:mails:active", -1, 1), ("DEL", "bull:mails:1")
             server.call_all([take, ("MULTI",), *finish, ("EXEC",)])
             answer = sturdis("restore", str(store), url, "--queue", "mails", "--yes")
-        assert "gap " in answer.stderr
+        assert "Gap in the backup: " in answer.stderr
         assert server.call("LRANGE", "bull:mails:wait", 0, -1) == (b"2",)
 
 
