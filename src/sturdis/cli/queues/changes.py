@@ -28,8 +28,6 @@ if TYPE_CHECKING:
 SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
 
-DRY_RUN = "Dry run: nothing was changed."
-
 _DELETING = "Deleting jobs (Ctrl-C stops safely)"
 
 
@@ -274,7 +272,7 @@ def _show_plan(output: Output, target: str, plan: "CleanPlan", retention: "Reten
         coverage = plan.coverage.values()
         output.value({"target": target, "bytes": plan.size, "parts": parts, "coverage": coverage})
     elif plan.parts:
-        output.text(screen.sections(_plan_text(target, plan, None), DRY_RUN))
+        output.text(screen.sections(_plan_text(target, plan, None), screen.DRY_RUN))
     else:
         output.text(screen.sections(_nothing_text(target, plan, retention), _gaps(plan)))
 

@@ -112,7 +112,8 @@ def _searched_text(plan: "Plan") -> str:
     searched = f"Only {', '.join(plan.states)} jobs were searched."
     if others := [state for state in CHANGEABLE[plan.action] if state not in plan.states]:
         options = " ".join(f"--state {state}" for state in others)
-        return f"{searched} To search other states, add {'any of ' * (len(others) > 1)}{options}."
+        which = "the other states" if others[1:] else f"{others[0]} jobs"
+        return f"{searched} To search {which}, add {options}"
     return f"{searched} Jobs in other states cannot be {DONE[plan.action]}."
 
 

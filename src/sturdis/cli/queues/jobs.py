@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from sturdis.cli.queues.changes import (
-    DRY_RUN,
     ChangeOptions,
     ask,
     change_options,
@@ -493,5 +492,6 @@ def _show_plan(output: Output, server: str, plan: "Plan") -> None:
     values = {"target": server, **queue_names(plan.queue), "jobs": states}
     values |= {"searched_states": plan.states, **_left_out(plan, plan.stayed)}
     output.answer(
-        values, screen.sections(plan_text(plan, None), DRY_RUN if plan.selected.count else "")
+        values,
+        screen.sections(plan_text(plan, None), screen.DRY_RUN if plan.selected.count else ""),
     )

@@ -26,6 +26,9 @@ NAME_ROOM = 12
 SHORTEST_NAME = 8
 """Names are never abbreviated to fewer characters."""
 
+ALIGNED = 60
+"""In a pipe, queue names of this length or more do not widen the name column."""
+
 NAMES_LISTED = 5
 """Maximum number of queues that are listed for each kind of problem."""
 
@@ -125,11 +128,16 @@ def _table(rows: Sequence[Row], most: int | None) -> str:
         names = table.abbreviated(names, max(SHORTEST_NAME, name_room()))
     # Not `screen.table`, whose gap is fixed. The names are escaped already.
     titles = [paint(title.upper(), "bold") for title in ("queue", *columns)]
+    # In a pipe, a very long name stays whole, and shifts only its own row.
+    overhangs = [name if width is None and len(name) >= ALIGNED else "" for name in names[:most]]
     body = [
-        [name, *(row[column] for column in columns)]
-        for name, row in zip(names[:most], cells, strict=True)
+        [name.removeprefix(overhang), *(row[column] for column in columns)]
+        for name, overhang, row in zip(names[:most], overhangs, cells, strict=True)
     ]
-    return "\n".join(tables.render([titles, *body], [False, *[True] * len(columns)], width, gap))
+    head, *lines = tables.render([titles, *body], [False, *[True] * len(columns)], width, gap)
+    if any(overhangs):
+        lines = [overhang + line for overhang, line in zip(overhangs, lines, strict=True)]
+    return screen.lines(head, *lines)
 
 
 def _cells(row: Row) -> dict[str, str]:

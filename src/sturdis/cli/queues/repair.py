@@ -6,7 +6,7 @@ import click
 
 from sturdis import errors
 from sturdis.cli.queues import check as queue_check
-from sturdis.cli.queues.changes import DRY_RUN, ChangeOptions, ask, change_options, logged
+from sturdis.cli.queues.changes import ChangeOptions, ask, change_options, logged
 from sturdis.cli.queues.coverage import gap_list, step_progress
 from sturdis.cli.queues.options import Place, place_options, queues_argument, release_option
 from sturdis.cli.shared import progress as live_progress
@@ -233,7 +233,7 @@ def _show(
             lines = queue_check.problem_lines(problems, commands)
             parts.append("\n".join((screen.headline(title), *lines)).rstrip())
     parts.append(gap_list(queue_check.INCOMPLETE, report.gaps))
-    output.text(screen.sections(*parts, DRY_RUN if outcomes is None and plan.steps else ""))
+    output.text(screen.sections(*parts, screen.DRY_RUN if outcomes is None and plan.steps else ""))
 
 
 def _step_values(step: "Step", fixed: int, commands: "Commands") -> dict[str, object]:

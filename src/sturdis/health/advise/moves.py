@@ -37,7 +37,7 @@ MOVES: Sequence[Move] = (
         "Increase memory.limit and storage.size in sturdis.yaml.",
     ),
     Move(
-        "more servers, with the queues split between them",
+        "several servers that split the queues",
         frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
         "Each server adds a core and holds only part of the data.",
         "None if you drain each queue before you move its workers and producers.",
