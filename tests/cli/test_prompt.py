@@ -52,9 +52,9 @@ def test_a_prompt_answers_and_remembers_no_password(tmp_path):
     os.close(leader)
     text = shown.decode()
     assert "OK" in text
-    assert "the command is not complete" in text
+    assert "cannot parse the command" in text
     assert f"{url}[2]> " in text
-    assert "subscribe x does not get exactly one reply" in text
+    assert "subscribe x is not supported" in text
     kept = (tmp_path / "sturdis" / "cli_history").read_text().replace("\\040", " ")  # libedit
     assert "set k 'a b'" in kept
     assert "s3cr3t" not in kept

@@ -98,7 +98,7 @@ def test_check_reports_a_job_named_like_a_marker_that_lost_its_hash(link):
 def test_export_reports_the_jobs_that_are_named_like_keys_of_bullmq(link, tmp_path):
     add(link, [b"first", b"events", b"marker", b"last"])
     done = queues(link, "export", "-o", tmp_path / "export")
-    assert "left out 2 jobs" in done.stderr
+    assert "skipped 2 jobs" in done.stderr
     link.call("FLUSHALL")
     undo(link, tmp_path / "export")
     assert waiting(link) == [b"first", b"last"]

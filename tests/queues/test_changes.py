@@ -233,7 +233,7 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
         link.call("HSET", queue.key("2"), depends, 3)
     retry = ("queues", "retry", "mails", "--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
     refused = sturdis(*retry)
-    assert "add --release" in refused.stderr
+    assert "version with --release" in refused.stderr
     assert link.call("ZCARD", queue.key("failed")) == 2
     assert sturdis(*retry, "--release", "5").returncode == 0
     assert link.call("ZCARD", queue.key("failed")) == 0
@@ -247,7 +247,7 @@ def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, l
     at = ("--yes", "--target", f"redis://{LOOPBACK}:{server.port}")
     sturdis("queues", "remove", "mails", "--state", "waiting", "--export", str(file), *at)
     refused = sturdis("queues", "restore", str(file), *at)
-    assert "add --release" in refused.stderr
+    assert "version with --release" in refused.stderr
     assert link.call("LLEN", queue.key("wait")) == 0
     assert sturdis("queues", "restore", str(file), "--release", "3", *at).returncode == 0
     assert link.call("ZSCORE", queue.key("priority"), "1") == b"7"
@@ -349,8 +349,8 @@ def test_truncated_file_restores_its_complete_jobs(server, tmp_path):
         (tmp_path / "jobs").write_bytes(b"".join(lines)[:-9])
         target = f"redis://{LOOPBACK}:{server.port}"
         done = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
-        assert "the file is cut off" in done.stderr
-        assert "restored 2 jobs" in done.stdout
+        assert "The file is truncated" in done.stderr
+        assert "Restored 2 jobs" in done.stdout
         assert count(link.call("ZCARD", "bull:mails:failed")) == 2
 
 
@@ -360,11 +360,11 @@ def test_damaged_line_is_reported_and_skipped_only_on_request(server, tmp_path):
         (tmp_path / "jobs").write_bytes(first + second[9:] + third)
         target = f"redis://{LOOPBACK}:{server.port}"
         refused = sturdis("queues", "restore", "jobs", "--yes", "--target", target, cwd=tmp_path)
-        assert "line 2 of jobs cannot be read" in refused.stderr
+        assert "cannot read line 2 of jobs" in refused.stderr
         assert not link.call("EXISTS", "bull:mails:failed")
         advice = re.search(r"sturdis (queues restore .*)", refused.stderr)
         assert advice
-        assert "restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
+        assert "Restored 2 jobs" in sturdis(*shlex.split(advice[1]), "--yes", cwd=tmp_path).stdout
 
 
 def test_saved_but_unremoved_job_is_never_restored(link, tmp_path):

@@ -258,7 +258,7 @@ def test_finished_schedulers_are_not_dead_and_duplicates_are_reported(link):
         Kind.SCHEDULER_STRAY: (f"repeat:removed:{soon}",),
     }
     assert schedulers.count_dead(link, Queue("bull", "q"), soon) == 1
-    assert "has no next job" in queues(link, "show", "q").stdout
+    assert "the next job is missing" in queues(link, "show", "q").stdout
 
 
 def test_faults_of_a_whole_queue_are_found(link):

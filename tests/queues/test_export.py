@@ -140,7 +140,7 @@ def test_orphans_and_binary_data_round_trip(link, tmp_path):
     link.call("ZADD", "bull:mails:groups:a", 1, "b")
     done = queues(link, "export", "--output", tmp_path / "all")
     assert "1 orphaned" in done.stdout
-    assert "left out 1 keys" in done.stderr
+    assert "skipped 1 unrecognized key" in done.stderr
     link.call("FLUSHALL")
     assert "will run again" in queues(link, "restore", tmp_path / "all", "--yes").stderr
     assert contents(link) == before
@@ -162,7 +162,7 @@ def test_names_that_are_not_utf8_are_listed_exported_removed_and_restored(link, 
     before = contents(link)
     listed = json.loads(queues(link, "list", "--json").stdout.encode())["queues"]
     assert [row["queue"] for row in listed] == ["caf\udce8", "caf\udce9", "mails"]
-    assert "6 jobs of 3 queues" in queues(link, "export", "--output", tmp_path / "all").stdout
+    assert "6 jobs from 3 queues" in queues(link, "export", "--output", tmp_path / "all").stdout
     link.call("FLUSHALL")
     queues(link, "restore", tmp_path / "all", "--yes")
     assert contents(link) == before
@@ -189,7 +189,7 @@ def test_reserved_words_as_ids_are_jobs_and_not_queues(link, tmp_path):
     for name in ("id", "stalled-check", "meta-paused"):
         link.call("SET", f"bull:mails:de:{name}", 1, "EX", 3600)
     before = contents(link)
-    assert "4 jobs of bull:mails" in queues(link, "export", "--output", tmp_path / "all").stdout
+    assert "4 jobs from bull:mails" in queues(link, "export", "--output", tmp_path / "all").stdout
     link.call("FLUSHALL")
     queues(link, "restore", tmp_path / "all", "--yes")
     assert contents(link) == before
@@ -243,7 +243,7 @@ def test_partial_export_is_restored_only_on_request(link, tmp_path, missing):
     del lines[missing]
     (tmp_path / "all").write_bytes(b"\r\n\r\n".join(lines))
     link.call("FLUSHALL")
-    assert "not a whole export" in queues(link, "restore", tmp_path / "all", "--yes").stderr
+    assert "is an incomplete export" in queues(link, "restore", tmp_path / "all", "--yes").stderr
     assert link.call("DBSIZE") == 0
     assert queues(link, "restore", tmp_path / "all", "--yes", "--skip-damaged").returncode == 0
     assert link.call("LINDEX", "bull:mails:wait", 0) == b"2"
@@ -260,7 +260,7 @@ def test_restores_to_the_original_or_named_database(link, tmp_path):
     link.call("FLUSHALL")
     assert error_code(queues(link, "restore", tmp_path / "all", "--yes", db="/3")) == "usage"
     moved = queues(link, "restore", tmp_path / "all", "--yes", "--source-db", 2, db="/3")
-    assert "were in database 2, and go into database 3" in moved.stderr
+    assert "from database 2, and will be restored into database 3" in moved.stderr
     put_back(link, tmp_path / "all")
     for db, job in ((3, b"2"), (2, b"2"), (0, b"1")):
         link.call("SELECT", db)
@@ -280,7 +280,7 @@ def test_flow_with_conflicting_ids_is_restored_under_new_ids(link, tmp_path):
     assert "mails 1" in queues(link, "restore", tmp_path / "all", "--dry-run").stdout
     assert link.call("EXISTS", "bull:mails:4") == 0
     done = queues(link, "restore", tmp_path / "all", "--yes")
-    assert "in use by other jobs\n         and 1 more of their flows" in done.stdout
+    assert "now has the same ID.\nSkipped 1 more job in the same flows" in done.stdout
     assert "--new-ids" in done.stdout
     assert [put_back(link, tmp_path / "all", new_ids=True).back for _ in range(2)] == [3, 0]
     found = contents(link)

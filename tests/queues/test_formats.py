@@ -99,7 +99,7 @@ def test_a_newer_pause_note_is_neither_replaced_nor_deleted(verb, paused, server
 
 
 def test_a_newer_pause_note_is_shown_as_newer():
-    assert "newer Sturdis" in paused_by(NEWER.encode())
+    assert "newer version of Sturdis" in paused_by(NEWER.encode())
 
 
 def test_releases_share_the_log_of_changes():

@@ -67,7 +67,7 @@ def test_shows_job_with_its_flow_and_escapes_newlines(link, run):
     shown = run("show", "mails", "42").stdout
     assert all(part in shown for part in ("ann", "began", "bull:orders:1", "bull:parts:7"))
     assert not any(line.strip().startswith("sturdis") for line in shown.splitlines())
-    assert "there is no job meta" in run("show", "mails", "meta").stderr
+    assert "job meta not found" in run("show", "mails", "meta").stderr
 
 
 def test_named_jobs_are_changed_and_the_others_are_explained(link, run):
@@ -89,8 +89,8 @@ def test_a_job_that_cannot_be_evaluated_is_counted_and_stays(link, run):
     for job, data in enumerate(('{"c": {"id": 42}}', '{"c": {"id": 421}}', '{"c": {"id": 42'), 1):
         add(link, str(job), "failed", data)
     removed = run("remove", "mails", "--data", "c.id=42", "--yes")
-    assert "job 3: data is not JSON" in removed.stderr
-    assert "removed 1 jobs of bull:mails; 1 could not be evaluated" in removed.stdout
+    assert "job 3: data is not valid JSON" in removed.stderr
+    assert "Removed 1 job in bull:mails\nSkipped 1 job that could not be checked" in removed.stdout
     found = json.loads(run("find", "mails", "--contains", "421", "--json").stdout)
     assert ([job["id"] for job in found["jobs"]], found["unevaluated"]) == (["2"], 1)
 
@@ -107,14 +107,16 @@ def test_the_plan_and_the_result_say_which_jobs_stay_and_why(link, run):
     assert planned["jobs"] == {"delayed": 3}
     assert planned["stayed"] == [{"id": scheduled, "why": "next job of a scheduler"}]
     removed = run("remove", "mails", "--state", "delayed", "--yes")
-    assert "remove 2 delayed jobs" in removed.stderr
-    assert removed.stdout.splitlines()[:3] == [
-        "removed 2 jobs of bull:mails; 2 stayed:",
-        "        1  awaited by a parent: 2",
-        f"        1  next job of a scheduler: {scheduled}",
+    assert "2 delayed jobs in bull:mails will be removed" in removed.stderr
+    assert removed.stdout.splitlines()[:5] == [
+        "Removed 2 jobs in bull:mails",
+        "Skipped 2 jobs:",
+        "  JOBS  REASON                   JOB IDS",
+        "     1  awaited by a parent      2",
+        f"     1  next job of a scheduler  {scheduled}",
     ]
     named = run("remove", "mails", "2", "--yes")
-    assert (named.returncode, "awaited by a parent: 2" in named.stdout) == (1, True)
+    assert (named.returncode, "awaited by a parent  2" in named.stdout) == (1, True)
 
 
 def test_jobs_that_change_after_the_plan_are_named(link):
@@ -160,15 +162,17 @@ def test_all_queues_of_all_databases_are_searched(link, run):
     jobs = [(job["queue"], job.get("db"), job["id"]) for job in found["jobs"]]
     assert jobs == [("mails", None, "1"), ("sms", None, "1"), ("orders", 3, "1")]
     assert (found["searched"], found["unevaluated"]) == (9, 3)
-    *lines, last = run("find", "--limit", "4").stdout.splitlines()
-    assert [line.split()[0] for line in lines] == ["mails", "mails", "mails", "sms"]
-    assert last.endswith("in 3 queues, and there may be more: --limit")
+    headline, table, more = run("find", "--limit", "4").stdout.split("\n\n")
+    assert headline.startswith("4 matches in 3 queues")
+    assert [line.split()[0] for line in table.splitlines()[1:]] == [*["mails"] * 3, "sms"]
+    assert "Increase --limit" in more
 
 
 def test_table_shows_parents_column_only_when_needed(link, run):
     add(link, "1", "waiting-children")
-    head, row, sums = run("list").stdout.splitlines()
-    assert dict(zip(head.split(), row.split(), strict=True))["parents"] == "1"
+    _headline, table, sums = run("list").stdout.strip().split("\n\n")
+    head, row = table.splitlines()
+    assert dict(zip(head.split(), row.split(), strict=True))["PARENTS"] == "1"
     assert sums.endswith("0 failed, 1 waiting for children")
 
 
@@ -189,7 +193,8 @@ def test_idle_queues_of_bull_are_listed_with_whole_names(link, run):
         link.call("SET", f"{base}:id", 3)
     link.call("SET", "jobs:held:meta-paused", 1)
     link.call("SET", "jobs:watched:stalled-check", 1)
-    names = {line.split()[0] for line in run("list").stdout.splitlines()[1:-1]}
+    table = run("list").stdout.split("\n\n")[1]
+    names = {line.split()[0] for line in table.splitlines()[1:]}
     assert names == {"mails", f"{long}a", f"{long}b", "jobs:held", "jobs:watched"}
     assert len(queues.look(link, [Queue("jobs", "watched"), Queue("cart", "42")])) == 1
     assert change_rules.resume(link, Queue("jobs", "held"))
@@ -321,11 +326,14 @@ def test_failure_age_falls_back_to_its_score(link, run):
 def test_a_task_that_finds_nothing_says_where_it_searched(link, run):
     add(link, "1", "wait", '{"to": "ann"}')
     ann = ("mails", "--data", "to=ann", "--yes")
-    assert "Only delayed jobs were searched; no others" in run("promote", *ann).stdout
+    assert (
+        "Only delayed jobs were searched. Jobs in other states cannot"
+        in run("promote", *ann).stdout
+    )
     assert "add --state completed" in run("retry", *ann).stdout
     said = run("remove", *ann).stdout
     assert "Only failed jobs were searched" in said
-    assert "removed 1 jobs" in run("remove", *ann, *said.rpartition(" add ")[2].split()).stdout
+    assert "Removed 1 job " in run("remove", *ann, *said.rpartition(" add ")[2].split()).stdout
 
 
 def test_removing_waiting_jobs_says_that_prioritized_ones_stay(link, run):

@@ -171,7 +171,7 @@ def test_full_server_allows_pause_and_retry_but_not_restore(server, tmp_path):
         before = state(link, QUEUE)
         with pytest.raises(TargetError) as refused:
             work(link, "restore", release, tmp_path / "jobs")
-        assert refused.value.do.startswith("raise maxmemory")
+        assert refused.value.do.startswith("increase maxmemory")
         assert state(link, QUEUE) == before
         for task in ("pause", "retry", "remove"):
             work(link, task, release, tmp_path)
@@ -190,7 +190,7 @@ def test_replica_is_detected_and_not_changed(server, tmp_path):
         for task in ("retry", "promote", "remove", "drop", "clean", "pause"):
             with pytest.raises(TargetError) as refused:
                 work(link, task, release, tmp_path)
-            assert refused.value.do.startswith("name the master")
+            assert refused.value.do.startswith("connect to the master")
         link.call("REPLICAOF", "NO", "ONE")
         assert state(link, QUEUE) == before
 

@@ -140,7 +140,10 @@ def test_partial_undo_lists_what_it_could_not_restore(link, tmp_path):
     link.call("SET", "bull:q:de:user", 8)
     link.call("HSET", "bull:q:lost", "processedOn", now_ms())
     for _again in range(2):
-        failed = [line.partition(" in ")[0] for line in not_undone(link, path)]
+        failed = [
+            line.partition(" in ")[0].removeprefix("cannot undo ")
+            for line in not_undone(link, path)
+        ]
         assert failed == ["drop of 8", "requeue of lost", "forget of user"]
         assert link.call("LRANGE", "bull:q:7:logs", 0, -1) == (b"old", b"older", b"new")
     assert queues(link, "restore", path, "--yes").returncode == 1

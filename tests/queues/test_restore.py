@@ -130,14 +130,14 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
     good = json.loads(save(tmp_path / "good", [1]).read_text())
     bad = {
         "nested too deeply": '{"a":' + "[" * 200_000,
-        "not valid JSON": '{"prefix": "bull"',
+        "invalid JSON": '{"prefix": "bull"',
         "not a JSON object": "x" * 2_000_000,
         "$.release": json.dumps(good).replace('"release": 6', '"release": 1e999'),
         "`place` is not a number": json.dumps(good | {"state": "failed", "place": "5x"}),
-        "`id` cannot be": json.dumps(good | {"id": "wait"}),
+        "`id` is not a valid": json.dumps(good | {"id": "wait"}),
         "without a value": json.dumps(good | {"processed": ["child"]}),
         "UTF-8": json.dumps(good | {"logs": ["\ud800"]}),
-        "lacks `major`": json.dumps(good | {"format": 2}),
+        "missing `major`": json.dumps(good | {"format": 2}),
     }
     (tmp_path / "jobs").write_text("\r\n".join([json.dumps(good), "", *bad.values(), ""]))
     causes = restore.read(tmp_path / "jobs").causes
@@ -146,7 +146,7 @@ def test_reports_bad_lines_before_writing(link, tmp_path):
         assert wanted in cause
     refused = queues(link, "restore", tmp_path / "jobs", "--yes")
     assert (refused.returncode, link.call("DBSIZE")) == (2, 0)
-    assert "line 7: its `place` is not a number" in refused.stderr
+    assert "line 7: `place` is not a number" in refused.stderr
 
 
 @pytest.mark.slow

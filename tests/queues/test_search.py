@@ -65,7 +65,11 @@ def test_foreign_connection_name_needs_no_permissions(server):
 
 
 @pytest.mark.parametrize(
-    ("right", "gap"), [("-select", "database 2: SELECT is"), ("-info", "other databases are not")]
+    ("right", "gap"),
+    [
+        ("-select", "database 2: the server rejected SELECT"),
+        ("-info", "cannot list the other databases"),
+    ],
 )
 def test_inaccessible_database_is_a_gap(server, right, gap):
     add_queue(server, "near")
@@ -97,4 +101,4 @@ def test_any_cluster_node_finds_all_queues_and_a_dead_master_is_a_gap(tmp_path):
         names, coverage = search(servers[0])
         assert names == ["bull:{b}"]
         assert (coverage.nodes, coverage.nodes_searched) == (2, 1)
-        assert f"master {LOOPBACK}:{servers[1].port} cannot be reached" in str(coverage)
+        assert f"cannot reach master {LOOPBACK}:{servers[1].port}" in str(coverage)

@@ -12,8 +12,9 @@ from sturdis.access.redis.client import Link
 from sturdis.model import address
 from tests.support.clusters import clustered
 from tests.support.queue_samples import COUNTS, RECORDED
-from tests.support.running import SERVERS, error_code, sturdis
+from tests.support.running import SERVERS, STURDIS, error_code, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server
+from tests.support.terminals import on_a_terminal, widths
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -73,14 +74,32 @@ def test_long_name_is_not_truncated_in_a_pipe_and_widens_no_other_row(server):
         lines = sturdis("queues", url(server)).stdout.splitlines()
     finally:
         server.call("DEL", f"bull:{name}:meta")
-    assert lines[0].split() == [
-        "queue", "waiting", "active", "delayed", "failed", "oldest", "running", "in/s", "out/s",
-        "workers", "parents",
+    head, *rows = lines[2 : lines.index("", 2)]
+    assert head.split() == [
+        "QUEUE", "WAITING", "ACTIVE", "DELAYED", "FAILED", "OLDEST", "RUNNING", "IN/S", "OUT/S",
+        "WORKERS", "PARENTS",
     ]  # fmt: skip
-    assert len(lines) == len(COUNTS) + 3
-    (long,) = (line for line in lines if len(line) > 120)
+    assert len(rows) == len(COUNTS) + 1
+    assert {len(row.split()) for row in rows} == {len(head.split())}
+    (long,) = (row for row in rows if len(row) > 120)
     assert long.split()[0] == "a" * 300 + r"\x1b[2J\n"
     assert all(line.isprintable() for line in lines)
+
+
+@pytest.mark.parametrize("columns", [80, 120])
+def test_table_fits_the_terminal_with_all_its_columns(tmp_path, columns):
+    base = "bull:" + "a-long-name-" * 8
+    with start_server(tmp_path) as server:
+        server.call("HSET", f"{base}:meta", "version", "bullmq:6.7.0")
+        server.call("HSET", f"{base}:1", "timestamp", 1000, "processedOn", 1000)
+        server.call("LPUSH", f"{base}:active", 1)
+        server.call("ZADD", f"{base}:waiting-children", 1, 2)
+        status, written = on_a_terminal([*STURDIS, "queues", url(server)], columns=columns)
+    lines = widths(written)
+    head, row = [*lines][2:4]
+    assert (status, head.split()[6], head.split()[-1]) == (0, "RUNNING", "PARENTS")
+    assert len(row.split()) == len(head.split())
+    assert max(lines.values()) <= columns
 
 
 async def work(address: str, prefix: str) -> None:
@@ -116,7 +135,7 @@ def test_one_queue_is_shown_with_the_reasons_of_its_failures(server, prefix, nam
     assert len(found["slowest"]) == 2
     text = sturdis("queues", "show", name, "--target", address).stdout
     assert "no route to 10.0.0.5" in text
-    assert "none connected" in text
+    assert "No workers connected" in text
     missing = sturdis("queues", "show", "nowhere", "--target", address)
     assert error_code(missing) == "usage"
 

@@ -105,7 +105,7 @@ def test_probe_and_advise_cover_all_masters(cluster):
     at = url(cluster[0])
     probed = told("probe", at, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
     assert [one["state"] for one in probed] == ["stuck", "stuck", "unknown"]
-    assert probed[2]["why"] == "there is no such queue; did you mean {a}?"
+    assert probed[2]["why"] == "queue not found. Did you mean {a}?"
     advice = told("advise", at, "--seconds", "1")
     assert (advice["load"]["queues"], advice["load"]["waiting"]) == (2, 2)
     assert (advice["complete"], advice["coverage"]["nodes_searched"]) == (True, 2)
@@ -117,7 +117,7 @@ def test_reports_partial_result_when_nodes_cannot_be_listed(cluster):
     table = told("queues", url(cluster[0]).replace("//", "//app@"), status=3)
     assert ([row["queue"] for row in table["queues"]], table["unreadable"]) == (["{b}"], 0)
     (gap,) = table["coverage"]["gaps"]
-    assert gap.startswith("the other masters: CLUSTER NODES is refused")
+    assert gap.startswith("the other masters: the server rejected CLUSTER NODES")
 
 
 def test_a_queue_whose_slot_migrates_is_read_but_not_changed(cluster):
@@ -159,7 +159,7 @@ def test_a_dead_master_makes_every_result_partial(tmp_path):
         assert told("queues", "clean", "{b}", at, "--dry-run")["coverage"]["complete"]
         assert error_code(sturdis("queues", "show", "{a}", at)) == "target.unreachable"
         servers[0].call("FLUSHALL")
-        assert "no queues" not in sturdis("queues", at).stdout
+        assert "but the search was incomplete" in sturdis("queues", at).stdout
 
 
 class FarProxy(TcpProxy):
@@ -225,7 +225,7 @@ def test_probe_reports_missing_queue_with_a_hint(tmp_path):
         server.call("SET", "bull:drained:id", 7)  # all that Bull 3 leaves
         lenient = sturdis("probe", url(server), "mails")
         assert lenient.returncode == 0
-        assert "no such queue; did you mean mails in database 2" in lenient.stdout
+        assert "queue not found. Did you mean mails in database 2" in lenient.stdout
         (probed,) = told("probe", url(server), "mails", "--strict", status=3)["queues"]
         assert (probed["exists"], probed["nearest"]) == (False, {"queue": "bull:mails", "db": 2})
         assert told("probe", url(server), "drained", "--strict")["queues"][0]["state"] == "ok"

@@ -285,8 +285,8 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
         server.call("SET", f"cache:{key}", "x" * 10_000)
     found = run(tmp_path, "memory", "--target", url(server))["shares"]
     sizes = {share["what"]: share["bytes"] for share in found}
-    assert list(sizes)[:2] == ["completed jobs of bull:mails", "other keys cache:*"]
-    assert 1_500_000 < sizes["completed jobs of bull:mails"] < 2_500_000
+    assert list(sizes)[:2] == ["completed jobs in bull:mails", "other keys cache:*"]
+    assert 1_500_000 < sizes["completed jobs in bull:mails"] < 2_500_000
     assert 500_000 < sizes["other keys cache:*"] < 700_000
 
 
@@ -294,4 +294,7 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
 @pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
 def test_an_empty_condition_does_not_select_all_jobs(verb, option):
     answer = sturdis("queues", verb, "mails", option, "", "--target", "redis://127.0.0.1:1")
-    assert (answer.returncode, f"{option}': it is empty" in answer.stderr) == (2, True)
+    assert (answer.returncode, f"{option}': the value must not be empty" in answer.stderr) == (
+        2,
+        True,
+    )

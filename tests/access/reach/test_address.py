@@ -85,7 +85,7 @@ def test_rejects_invalid_addresses(text):
         ("redis://h?tls=false", "any value"),
         ("::1:6379", "brackets"),
         ("redis://${REDIS_HOST}:6379", "not expanded"),
-        ("a:26379,b:26379", "one server"),
+        ("a:26379,b:26379", "a single server"),
         ('"redis://h', "quote"),
         ("REDIS_URL=redis://h", "only the value"),
         ("redis:/h", "scheme"),

@@ -42,7 +42,7 @@ def test_reads_usual_forms(tmp_path, text, expected, encoding):
 @pytest.mark.pure
 @pytest.mark.parametrize("name", ["PATH", "REDIS_URL"])
 def test_rejects_unresolved_reference(name):
-    with pytest.raises(UsageError, match="incomplete"):
+    with pytest.raises(UsageError, match="cannot expand REDIS_URL"):
         dotenv.expand("REDIS_URL", {"REDIS_URL": f"redis://${{{name}}}"})
 
 
@@ -101,7 +101,7 @@ def test_every_command_with_a_target_is_classified():
 @pytest.mark.parametrize("line", READING)
 def test_reading_command_says_once_that_it_uses_the_file(project, line):
     answer = sturdis(*line.split(), cwd=project.folder)
-    assert answer.stderr.count(f":{project.server.port}, from REDIS_URL in .env") == 1
+    assert answer.stderr.count(f":{project.server.port} from REDIS_URL in .env") == 1
     assert "hunter22" not in answer.stdout + answer.stderr
 
 
@@ -111,7 +111,7 @@ def test_reading_command_says_once_that_it_uses_the_file(project, line):
 @pytest.mark.parametrize("line", CHANGING)
 def test_changing_command_only_mentions_the_file(project, line):
     answer = sturdis(*line.split(), cwd=project.folder)
-    assert "does not use the server in .env" in answer.stderr
+    assert "does not use the address in .env" in answer.stderr
 
 
 @pytest.mark.tier("embedded")

@@ -78,14 +78,14 @@ def test_password_prompt_does_not_echo(closed):
         text=True,
     ) as process:
         shown = b""
-        while not shown.endswith(b"password: "):
+        while not shown.endswith(b"Password: "):
             shown += os.read(leader, 100)
         os.write(leader, f"{SECRET}\n".encode())
         assert process.communicate()[0] == "PONG\n"
     os.set_blocking(leader, False)
     with contextlib.suppress(BlockingIOError):
         shown += os.read(leader, 1000)
-    assert shown.decode().split() == ["password:"]
+    assert shown.decode().split() == ["Password:"]
     os.close(leader)
     os.close(follower)
 
@@ -94,7 +94,7 @@ def test_warns_of_world_readable_password_file(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode(), mode=0o644)
     answer = ping(closed, "--password-file", path)
     assert answer.stdout == "PONG\n"
-    assert answer.stderr.startswith("warning: every user of this machine can read")
+    assert answer.stderr.startswith("warning: other users of this machine can read")
     assert path in answer.stderr
 
 
@@ -102,7 +102,7 @@ def test_password_in_the_address_works_with_a_warning(closed):
     answer = ping(closed.replace("//", "//:s3cr3t%20%C3%BC@"))
     assert answer.stdout == "PONG\n"
     assert answer.stderr.startswith(
-        "warning: every user of this machine can see the password in the address"
+        "warning: other users of this machine can see the password in the process list"
     )
     environ = {**os.environ, "STURDIS_TARGET": closed.replace("//", "//:s3cr3t%20%C3%BC@")}
     quiet = sturdis("cli", "ping", env=environ)
@@ -130,7 +130,7 @@ def test_rejects_two_passwords(closed, tmp_path):
 def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
     path = password_file(tmp_path, SECRET.encode())
     asked = sturdis("verify", closed.replace("//", "//:s3cr3t%20%C3%BC@")).stdout
-    assert f" sturdis cli --target {closed} --password-file - config set " in asked
+    assert f" sturdis cli {closed} --password-file - config set " in asked
     read = sturdis("verify", closed, "--password-file", path).stdout
     assert f"--password-file '{path}' config set " in read
     assert SECRET not in asked + read

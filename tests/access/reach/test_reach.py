@@ -43,7 +43,7 @@ def test_lone_userinfo_is_the_password_unless_another_is_given(server):
     server.call("CONFIG", "SET", "requirepass", SECRET)
     reached = at_address(url(server, f"{SECRET}@"))
     assert (reached.address.username, reached.address.password) == (None, SECRET)
-    assert reached.commands.redis() == f"sturdis cli --target {url(server)} --password-file -"
+    assert reached.commands.redis() == f"sturdis cli {url(server)} --password-file -"
     reached = at_address(TargetRequest(url(server, "app@"), "its"))
     assert reached.name == reached.commands.address == url(server, "app@")
     assert at_address(url(server, "open@")).address.username == "open"
@@ -56,7 +56,7 @@ def test_hints_at_trailing_space_in_a_rejected_password(server):
     server.call("CONFIG", "SET", "requirepass", SECRET)
     with pytest.raises(AccessError) as refusal:
         at_address(TargetRequest(url(server), f"{SECRET} "))
-    assert "ends with white space" in refusal.value.why
+    assert "ends with whitespace" in refusal.value.why
 
 
 @pytest.mark.parametrize("denied", [(), ("-info",)])
@@ -121,7 +121,7 @@ def test_rejects_wrong_server_at_the_sentinels_master_address(server, tmp_path):
         run_id = server.info("server")["run_id"].encode()
         wait_until(lambda: run_id in watching.call("SENTINEL", "MASTER", "jobs"), "its run ID")
         server.kill()
-        with pytest.raises(TargetError, match="the master that the sentinel"):
+        with pytest.raises(TargetError, match="the master reported by sentinel"):
             at_address(url(watching))
         with (
             start_server(tmp_path / "new", "--requirepass", SECRET, port=server.port, ready=""),

@@ -54,7 +54,7 @@ def test_changing_commands_do_not_default_to_the_application_server():
         with pytest.raises(TargetError) as refusal:
             target.choose(TargetRequest(verb=(verb,)), environ, [])
         assert refusal.value.code == "target.none"
-        assert "does not use REDIS_URL" in refusal.value.what
+        assert "does not use REDIS_URL" in refusal.value.why
     assert target.choose(TargetRequest(verb=("queues find",)), environ, []).address.host == "app"
 
 
@@ -64,10 +64,10 @@ APP = {"REDIS_URL": "redis://user:secret@app"}
 @pytest.mark.parametrize(
     ("request_", "environ", "ups", "why"),
     [
-        (TargetRequest(), APP, [up(1)], "the running `up` takes precedence"),
-        (TargetRequest(), {"REDIS_HOST": "app"}, [up(1)], "the running `up` takes precedence"),
-        (TargetRequest(), {"REDIS_URL": "http://secret"}, [up(1)], "the running `up`"),
-        (TargetRequest(), {"REDIS_URL": "redis://localhost:1/3"}, [up(1)], "the running `up`"),
+        (TargetRequest(), APP, [up(1)], "the local server takes precedence"),
+        (TargetRequest(), {"REDIS_HOST": "app"}, [up(1)], "the local server takes precedence"),
+        (TargetRequest(), {"REDIS_URL": "http://secret"}, [up(1)], "the local server"),
+        (TargetRequest(), {"REDIS_URL": "redis://localhost:1/3"}, [up(1)], "the local server"),
         (TargetRequest(), APP | {"STURDIS_TARGET": "redis://b"}, [], "STURDIS_TARGET takes"),
         (TargetRequest("redis://a"), APP, [], "the command line"),
         (target.ClusterRequest("prod"), APP, [], "--context"),
@@ -80,7 +80,7 @@ APP = {"REDIS_URL": "redis://user:secret@app"}
 )
 def test_explains_why_the_application_server_is_not_used(request_, environ, ups, why):
     said = unused_url.explain(request_, environ, ups)
-    assert (f"is set, but not used: {why}" in said) if why else not said
+    assert (f"is ignored because {why}" in said) if why else not said
     assert "secret" not in said
 
 
@@ -100,7 +100,7 @@ def test_read_only_verbs_use_host_port_and_password_variables():
 def test_an_invalid_address_names_its_variable(variable):
     with pytest.raises(UsageError) as refusal:
         target.choose(TargetRequest(), {variable: "http://h"}, [])
-    assert refusal.value.what == f"{variable} is not a valid address"
+    assert refusal.value.what == f"{variable} is not a valid Redis address"
 
 
 def test_child_of_sentinel_up_follows_failover_unless_retargeted():
@@ -124,11 +124,11 @@ def test_ambiguous_target_error_names_the_verb():
     several = [up(1, ephemeral=True), up(2, ephemeral=True)]
     with pytest.raises(TargetError) as told:
         target.choose(TargetRequest(verb=("copy", "my dir")), {}, several)
-    assert told.value.do == "choose one: sturdis copy --target redis://127.0.0.1:1 'my dir'"
+    assert told.value.do.endswith(":\n  sturdis copy redis://127.0.0.1:1 'my dir'")
     assert target.choose(TargetRequest(), {}, [*several, up(3)]).address.port == 3
     with pytest.raises(TargetError) as told:
         target.choose(TargetRequest(verb=("queues clean", "mails")), {}, several)
-    assert told.value.do == "choose one: sturdis queues clean --target redis://127.0.0.1:1 mails"
+    assert told.value.do.endswith(":\n  sturdis queues clean redis://127.0.0.1:1 mails")
 
 
 @pytest.mark.parametrize(
@@ -175,10 +175,10 @@ def test_target_arguments_are_complete_without_the_password(named, tls):
     chosen = target.choose(request, {}, [])
     command = chosen.commands.redis()
     assert "s3cr3t" not in command
-    verb, *words = shlex.split(command)[1:]
+    verb, address, *words = shlex.split(command)[1:]
     options = dict(zip(words[::2], words[1::2], strict=True))
     assert verb == "cli"
-    told = addresses.parse(options["--target"])
+    told = addresses.parse(address)
     assert str(told.with_lone_word_as_user()) == str(chosen.address)
     assert options.get("--tls-ca") == request.tls.ca
     assert options.get("--password-file") == (None if told.tls else "-")
@@ -201,7 +201,7 @@ def test_advice_has_the_options_of_a_target_but_never_its_password():
     tls = Tls("ca.pem", "cert.pem", "key.pem")
     chosen = target.choose(TargetRequest(tls=tls), environ, [])
     files = "--tls-ca ca.pem --tls-cert cert.pem --tls-key key.pem"
-    place = "--target rediss://h:6379 --password-file -"
+    place = "rediss://h:6379 --password-file -"
     assert chosen.commands.redis("ping") == f"sturdis cli {place} {files} ping"
     typed = Commands(password_file="/run/my secret")
     secret = TargetRequest(password="s3cr3t", commands=typed)

@@ -92,7 +92,7 @@ def test_a_certificate_for_another_host_is_not_trusted(tmp_path, authority):
         named = sturdis("verify", "-v", "--write", *trusted, "--tls-server-name", "redis.example")
     assert (answer.returncode, error_code(answer)) == (13, "target.tls")
     assert "not valid for '127.0.0.1'" in answer.stderr
-    assert "--tls-server-name NAME" in answer.stderr
+    assert "pass --tls-server-name" in answer.stderr
     assert error_code(wrong) == "target.tls"
     assert "pass[bullmq.job]" in named.stdout
     assert "--tls-server-name redis.example" in named.stdout
@@ -129,24 +129,24 @@ def test_sends_client_certificate(tmp_path, authority, protocols):
         wrong = ping(*trusted, "--tls-cert", alien[0], "--tls-key", alien[1])
     assert shown.stdout == "PONG\n", shown.stderr
     assert (none.returncode, error_code(none)) == (13, "target.tls")
-    assert "the client sent none" in none.stderr
+    assert "No client certificate was sent" in none.stderr
     assert "--tls-cert FILE" in none.stderr
     assert (wrong.returncode, error_code(wrong)) == (13, "target.tls")
-    assert f"the client sent {alien[0]}" in wrong.stderr
+    assert f"The client certificate was {alien[0]}" in wrong.stderr
 
 
 def test_reports_tls_to_a_plain_port(good, authority):
     answer = ping(f"rediss://{LOOPBACK}:{good.plain_port}", "--tls-ca", authority.ca)
     assert (answer.returncode, error_code(answer)) == (13, "target.tls")
     assert "does not use TLS" in answer.stderr
-    assert "use redis://" in answer.stderr
+    assert "with redis:// instead" in answer.stderr
 
 
 def test_reports_plain_connection_to_a_tls_port(good):
     for url in (good.url, good.url.replace("//", "//:password@")):
         answer = ping(url.replace("rediss", "redis"))
         assert (answer.returncode, error_code(answer)) == (13, "target.tls")
-        assert "use rediss://" in answer.stderr
+        assert "with rediss:// instead" in answer.stderr
 
 
 def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):

@@ -239,6 +239,6 @@ def test_a_backup_that_lacks_a_job_goes_on_and_its_status_fails(server, home):
     server.call("HSET", QUEUE.key("2"), "data", LARGE)
     leave_free(server, 2 << 20)
     with site.started(*words):
-        wait_until(lambda: "bull:reports:2 was not read" in problems(), "a failing status")
+        wait_until(lambda: "cannot read bull:reports:2" in problems(), "a failing status")
         leave_free(server, 20 << 20)
         wait_until(lambda: problems() == "[]", "a passing status")

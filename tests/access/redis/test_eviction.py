@@ -70,7 +70,7 @@ def test_an_older_server_gets_a_warning_only_if_it_is_about_to_evict(home):
         assert WARNING not in run(server, *READS[0]).stderr
         leave_free(server, 300_000)
         for words in READS:
-            assert run(server, *words).stderr.count("needs Redis 7.2") == 1, words
+            assert run(server, *words).stderr.count("requires Redis 7.2") == 1, words
         assert WARNING not in run(server, "queues").stderr
 
 

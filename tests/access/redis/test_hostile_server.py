@@ -58,7 +58,10 @@ def test_server_cannot_choose_files_that_copy_writes_or_removes(tmp_path):
     reply = b"$%d\r\n%s\r\n" % (len(said), said)
     with liars.lying(liars.saying(reply)) as address:
         source = CopySource(addresses.parse(address))
-        with pytest.raises(TargetError, match="does not answer as Redis"), source.keeping_history():
+        with (
+            pytest.raises(TargetError, match="does not respond like a Redis server"),
+            source.keeping_history(),
+        ):
             pass
     assert precious.read_text() == "mine"
 
@@ -76,7 +79,7 @@ def test_trickling_reply_times_out():
         dripping.start()
         bounded = BoundedSocket(ours, seconds=0.2)
         try:
-            with pytest.raises(UnboundedReplyError, match="did not end"):
+            with pytest.raises(UnboundedReplyError, match="incomplete reply"):
                 collections.deque(iter(lambda: bounded.recv_into(bytearray(10)), 0), maxlen=0)
         finally:
             over.set()
@@ -154,4 +157,4 @@ def test_reports_oversized_reply():
         with Link(Address("127.0.0.1", port)) as link, pytest.raises(TargetError) as refused:
             link.call("GET", "k")
     assert refused.value.code == "target.silent"
-    assert "longer than 256 MiB" in refused.value.why
+    assert "larger than 256 MiB" in refused.value.why

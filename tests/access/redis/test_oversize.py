@@ -128,7 +128,7 @@ def test_a_connection_that_was_closed_for_another_reason_is_an_error(server):
     with linked(server.port) as link:
         ask(link, [("GET", MAILS.key("id"))])
         server.call("CLIENT", "KILL", "USER", "reader")
-        with pytest.raises(TargetError, match="broke"):
+        with pytest.raises(TargetError, match="lost the connection"):
             ask(link, [("GET", MAILS.key("id"))])
 
 
@@ -141,7 +141,7 @@ def test_a_read_does_not_continue_on_another_server(server, tmp_path):
         ask(link, [("GET", MAILS.key("id"))])
         proxy.target = other.port
         server.kill()
-        with pytest.raises(TargetError, match="broke"):
+        with pytest.raises(TargetError, match="lost the connection"):
             ask(link, [("HGETALL", MAILS.key("1"))], measure=False)
 
 

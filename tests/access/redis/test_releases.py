@@ -262,7 +262,7 @@ def test_redis_62_is_verified_and_refused_where_it_cannot_work(tmp_path):
         copied = sturdis("copy", str(tmp_path / "copy"), "--target", url(old))
         assert error_code(copied) == "server.too_old"
         assert not (tmp_path / "copy").exists()
-        assert "too old to move to" in migrate(new, old).stderr
+        assert "too old to migrate to" in migrate(new, old).stderr
         report = json.loads(sturdis("verify", url(old), "--write", "--json").stdout)
     findings = {found["id"]: found for found in report["checks"]}
     assert "clients can run code" in findings["server.defects"]["seen"]

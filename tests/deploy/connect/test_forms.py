@@ -43,7 +43,7 @@ def run_job(folder, form, *words, **environ):
     answer = sturdis("connect", form, *words)
     assert answer.returncode == 0, answer.stderr
     if form == "--python":
-        head, marker, tail = answer.stdout.partition("# inside your event loop")
+        head, marker, tail = answer.stdout.partition("# Create these inside your event loop")
         body = "".join(f"    {line}\n" for line in (marker + tail).splitlines())
         code = f"import asyncio, os\n{head}async def main():\n{body}{PYTHON_JOB}"
         command = [sys.executable, "-c", code]
@@ -104,7 +104,7 @@ def test_connects_through_open_sentinel_to_master_with_password(folder):
             finally:
                 sentinel.kill()
     assert "name: 'jobs'" in answer.stdout
-    assert "whether the master needs a password is unknown" in answer.stderr
+    assert "could not check whether the master requires a password" in answer.stderr
 
 
 def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
@@ -114,7 +114,7 @@ def test_an_unreachable_server_is_unknown_and_a_lone_word_stays_secret():
         answer, as_json = sturdis("connect", url), sturdis("connect", url, "--json")
     assert answer.returncode == 0
     assert "username: process.env.REDIS_USERNAME," in answer.stdout
-    assert "Redis Cluster is unknown" in answer.stderr
+    assert "could not check whether this address is a Sentinel" in answer.stderr
     assert json.loads(as_json.stdout)["topology"] == "unknown"
     assert "s3cr3t" not in answer.stdout + answer.stderr + as_json.stdout
 

@@ -103,5 +103,5 @@ def test_restart_between_samples_gives_no_load_figures(tmp_path):
             server.kill()
             running.enter_context(start_server(tmp_path, port=server.port))
 
-        with pytest.raises(TargetError, match="was restarted while it was measured"):
+        with pytest.raises(TargetError, match="restarted during the measurement"):
             observe.observe(Address(LOOPBACK, server.port), restart)

@@ -121,7 +121,7 @@ def test_distinguishes_cpu_starvation_from_a_busy_server():
         sample(0, 0, {}), sample(10, 0, {}, cmdstat_evalsha="calls=10000,usec=6000000")
     )
     (tip,) = tuning.tips(Spec(), HEALTHY, replace(LOAD, mix=script.mix))
-    assert "it waits for one" in tip.seen
+    assert "waiting for CPU" in tip.seen
     assert about(replace(LOAD, processor=0.6, mix=script.mix)) == []
 
 
@@ -133,7 +133,7 @@ def judged(load: Workload = LOAD, *, is_replica: bool = False, **info: object) -
 def test_server_with_headroom_needs_no_change():
     verdict = judged()
     assert verdict.stay is True
-    assert "headroom is 8.0x, limited by the processor" in verdict.text
+    assert "8.0x the current load (limiting resource: processor)" in verdict.text
 
 
 def test_server_without_headroom_gets_scaling_advice():

@@ -18,7 +18,7 @@ def waiting(next_job: str = "7", release: str = "") -> Sample:
 
 def test_moving_queue_is_healthy():
     assert judge.reason(waiting(), waiting()) == ""
-    assert judge.reason(waiting(), waiting("8")) == "jobs are taken, 2 waiting"
+    assert judge.reason(waiting(), waiting("8")) == "jobs are being processed, 2 waiting"
 
 
 def test_prioritized_and_overdue_jobs_count_as_waiting():
@@ -29,18 +29,18 @@ def test_prioritized_and_overdue_jobs_count_as_waiting():
 def test_no_worker_restart_while_the_server_refuses_writes():
     verdict = judge.conclude("bull:mails", waiting(), {"OOM": 9}, 30)
     assert verdict.state is State.UNKNOWN
-    assert "refuses writes (OOM)" in verdict.why
+    assert "rejecting writes (OOM)" in verdict.why
 
 
 @pytest.mark.parametrize(
     ("release", "advice"),
     [
-        ("6.3.0", "restart its workers, and upgrade BullMQ 6.3.0 to 6.3.3"),
-        ("6.7.12", "restart its workers"),
-        ("", "restart its workers"),
+        ("6.3.0", "Restart the workers, and upgrade BullMQ 6.3.0 to 6.3.3"),
+        ("6.7.12", "Restart the workers"),
+        ("", "Restart the workers"),
     ],
 )
 def test_a_release_that_is_known_to_hang_is_named(release, advice):
     verdict = judge.conclude("bull:mails", waiting(release=release), {}, 30)
     assert verdict.state is State.STUCK
-    assert verdict.why == f"2 jobs waiting, and none was taken in 30s: {advice}"
+    assert verdict.why == f"2 jobs are waiting, and no job was picked up in 30s. {advice}"

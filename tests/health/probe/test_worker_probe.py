@@ -57,8 +57,9 @@ def test_stuck_jobs_fail_the_read_only_probe(server):
     probed = sturdis("probe", "--target", target, "--seconds", "1", "left", "none")
     assert probed.returncode == 1
     assert probed.stdout == (
-        "stuck    bull:left: 1 job waiting, and none was taken in 1s: restart its workers\n"
-        "unknown  bull:none: there is no such queue\n"
+        "stuck    bull:left: 1 job is waiting, and no job was picked up in 1s. "
+        "Restart the workers\n"
+        "unknown  bull:none: queue not found\n"
     )
     assert server.info("persistence")["rdb_changes_since_last_save"] == before
 
@@ -67,8 +68,11 @@ def test_paused_and_rate_limited_queues_are_healthy(server):
     asyncio.run(add(server, "paused", paused=True))
     asyncio.run(add(server, "limited"))
     server.call("SET", "bull:limited:limiter", 1, "PX", 600_000)  # as a worker at its limit does
-    assert judged(server, "paused") == (State.TAKEN, "it is paused")
-    assert judged(server, "limited") == (State.TAKEN, "its rate limit holds 1 job back")
+    assert judged(server, "paused") == (State.TAKEN, "the queue is paused")
+    assert judged(server, "limited") == (
+        State.TAKEN,
+        "the queue is rate limited, with 1 job waiting",
+    )
 
 
 def test_worker_on_a_long_job_is_healthy(server):
@@ -93,7 +97,7 @@ def test_worker_on_a_long_job_is_healthy(server):
         return found
 
     with_lock, without = asyncio.run(work())
-    assert with_lock == (State.TAKEN, "1 job in work, 1 waiting")
+    assert with_lock == (State.TAKEN, "1 job active, 1 waiting")
     assert without[0] is State.TAKEN
     assert "lost its lock" in without[1]
 
@@ -108,7 +112,7 @@ def test_unreachable_server_fails_only_a_strict_probe():
     target = ("--target", f"redis://{LOOPBACK}:{ports.free_port()}")
     probed = sturdis("probe", *target, "mails")
     assert probed.returncode == 0
-    assert probed.stdout.startswith("unknown  bull:mails: nothing accepts connections at")
+    assert probed.stdout.startswith("unknown  bull:mails: cannot connect to")
     assert sturdis("probe", "--strict", *target, "mails").returncode == 3
 
 

@@ -97,7 +97,7 @@ EXISTING = (
         ("app:mails", "did you mean mails?"),
         ("thumbs", "did you mean immich_bull:thumbs?"),
         ("reports", "did you mean {reports}?"),
-        ("billing", "did you mean billing in database 3 (add /3 to the address)?"),
+        ("billing", "did you mean billing in database 3 (add /3 to the URL)?"),
         ("videos", None),
     ],
 )
