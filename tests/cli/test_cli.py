@@ -154,7 +154,7 @@ main()
 def test_interrupt_during_startup_is_quiet():
     command = [STURDIS[0], "-c", INTERRUPTED_WHILE_LOADING]
     answer = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "interrupted\n")
+    assert (answer.returncode, answer.stdout, answer.stderr) == (130, "", "Interrupted.\n")
 
 
 def test_installed_command_and_python_m_share_an_entry_point():
@@ -173,5 +173,5 @@ def test_ambiguous_up_suggests_the_same_verb_with_a_target():
     with running(*ephemeral), running(*ephemeral):
         answer = sturdis("cli", "ping")
         assert error_code(answer) == "target.ambiguous"
-        do = answer.stderr.rpartition("choose one: sturdis ")[2]
+        do = answer.stderr.rpartition("\n    sturdis ")[2]
         assert sturdis(*do.split(), "ping").stdout == "PONG\n"

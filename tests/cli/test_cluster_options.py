@@ -13,21 +13,21 @@ NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (("verify", "redis://127.0.0.1:1", "--context", "c"), "two targets are named"),
-        (("cli", "--target", "redis://127.0.0.1:1", "--context", "c", "ping"), "two targets"),
-        (("verify", "-n", "redis"), "-n needs --context"),
-        (("cli", "-n", "redis", "ping"), "-n needs --context"),
+        (("verify", "redis://127.0.0.1:1", "--context", "c"), "both an address and --context"),
+        (("cli", "--target", "redis://127.0.0.1:1", "--context", "c", "ping"), "both an address"),
+        (("verify", "-n", "redis"), "--namespace requires --context"),
+        (("cli", "-n", "redis", "ping"), "--namespace requires --context"),
         (
             ("verify", "--context", "c", "--tls-ca", "ca.pem"),
-            "--tls-… cannot be combined with --context",
+            "--tls-* options cannot be combined with --context",
         ),
         (("verify", "--context", "c", "-n", "../other"), "'../other' is not a valid name"),
-        (("verify", "--context", "c", "--metrics", "ftp://x"), "the URL of the metrics"),
-        (("verify", "--context", ""), "the context is empty"),
-        (("cli", "--context", "", "ping"), "the context is empty"),
-        (("doctor", "--context", ""), "the context is empty"),
-        (("apply", "--context", ""), "the context is empty"),
-        (("grow", "--context="), "the context is empty"),
+        (("verify", "--context", "c", "--metrics", "ftp://x"), "the metrics URL"),
+        (("verify", "--context", ""), "--context is empty"),
+        (("cli", "--context", "", "ping"), "--context is empty"),
+        (("doctor", "--context", ""), "--context is empty"),
+        (("apply", "--context", ""), "--context is empty"),
+        (("grow", "--context="), "--context is empty"),
     ],
 )
 def test_rejects_conflicting_options_before_connecting(words, told):
@@ -125,7 +125,7 @@ def test_reports_login_helper_that_cannot_run(tmp_path):
     config.write_text(GONE.replace("token: x", f"exec: {called}"))
     answer = sturdis("verify", "--context", "gone", env=os.environ | {"KUBECONFIG": str(config)})
     assert (answer.returncode, error_code(answer)) == (18, "cluster.kubeconfig")
-    assert "logging in: " in answer.stderr
+    assert "cannot log in: " in answer.stderr
 
 
 def test_reports_kubeconfig_that_is_a_folder(tmp_path):

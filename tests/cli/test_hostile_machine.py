@@ -56,7 +56,7 @@ def test_recognises_a_sentinel(tmp_path):
         address = f"redis://127.0.0.1:{server.port}"
         answer = sturdis("verify", address)
     assert (answer.returncode, error_code(answer)) == (13, "target.sentinel")
-    assert f"{address} is a Sentinel that watches no master" in answer.stderr
+    assert f"{address} is a Sentinel that does not monitor any master" in answer.stderr
 
 
 def test_rejects_folder_name_with_a_newline(tmp_path):

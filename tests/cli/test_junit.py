@@ -66,7 +66,7 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
         assert "checks passed" in answer.stdout
     unreached = sturdis("verify", NOWHERE, "--junit", name, cwd=tmp_path)
     assert (unreached.returncode, error_code(unreached)) == (13, "target.unreachable")
-    assert unreached.stderr.startswith("warning: the file")
+    assert unreached.stderr.startswith("warning: cannot write the file")
     assert list(tmp_path.iterdir()) == []
 
 

@@ -14,7 +14,10 @@ from tests.documents import ROOT
 from tests.support.api_server import holding
 from tests.support.running import error_code, sturdis, with_sturdis
 
-NOTICE = "using --spec apps/sturdis.yaml, from which the manifests here were rendered\n"
+NOTICE = (
+    "Using --spec apps/sturdis.yaml, "
+    "because the manifests in this directory were rendered from it.\n"
+)
 NO_CLUSTER = {"KUBECONFIG": "/nonexistent/config"}
 CLUSTER_ERROR = 18
 
@@ -72,7 +75,7 @@ def test_commands_with_a_context_say_once_which_spec_they_use(line, clone):
 def test_commands_that_deploy_ask_for_the_spec(line, clone):
     answer = run(clone, *line.split())
     assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "pass --spec apps/sturdis.yaml;" in answer.stderr
+    assert "pass --spec apps/sturdis.yaml. " in answer.stderr
     for spec in ("apps/sturdis.yaml", os.devnull):
         assert run(clone, *line.split(), "--spec", spec).returncode == CLUSTER_ERROR
 
@@ -82,7 +85,7 @@ def test_several_specs_are_listed(form, clone):
     render_another(clone, *form)
     answer = run(clone, "verify", "--context", "c")
     assert (answer.returncode, error_code(answer)) == (2, "usage")
-    assert "pass --spec apps/sturdis.yaml or --spec cache.yaml;" in answer.stderr
+    assert "pass --spec apps/sturdis.yaml or --spec cache.yaml. " in answer.stderr
 
 
 @pytest.mark.parametrize("command", ["verify", "apply"])

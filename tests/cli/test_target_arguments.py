@@ -40,7 +40,7 @@ def test_every_verb_takes_its_target_as_an_argument_and_as_an_option(verb):
     assert parsed(verb, f"{AT} {rest}")["target"] == AT
     assert parsed(verb, f"{rest} {AT}")["target"] == (None if verb == "cli" else AT)
     for line in (f"{AT} --target redis://other {rest}", f"--target {AT} --target=other {rest}"):
-        with pytest.raises(UsageError, match="more than one target"):
+        with pytest.raises(UsageError, match="more than one address"):
             parsed(verb, line)
 
 
@@ -74,7 +74,7 @@ def test_only_an_unambiguous_argument_is_the_target(verb, line, target, others):
      "--env prod", "--json --spec s"],
 )  # fmt: skip
 def test_options_that_name_a_server_are_refused_after_a_redis_command(option):
-    with pytest.raises(UsageError, match="after the Redis command"):
+    with pytest.raises(UsageError, match="must come before the Redis command"):
         parsed("cli", f"del key {option}")
 
 
@@ -90,5 +90,5 @@ def test_mistyped_address_does_not_select_the_default_server(verb, rest, word):
 
 
 def test_address_is_not_treated_as_a_key_to_delete():
-    with pytest.raises(UsageError, match="after the Redis command"):
+    with pytest.raises(UsageError, match="must come before the Redis command"):
         parsed("cli", f"del key {AT}")

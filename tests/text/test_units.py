@@ -75,13 +75,13 @@ def test_rejects_invalid_quantities(written):
 @pytest.mark.parametrize(
     ("written", "told"),
     [
-        ("100m", "'100m' is not a quantity of bytes: m stands for thousandths of a byte"),
-        ("-1Gi", "'-1Gi' is not a quantity of bytes: it is below zero"),
-        ("1GB", "'1GB' is not a quantity of bytes; did you mean 1G?"),
-        ("1gb", "'1gb' is not a quantity of bytes; did you mean 1Gi?"),
-        ("1.5 GiB", "'1.5 GiB' is not a quantity of bytes; did you mean 1.5Gi?"),
-        ("5K", "'5K' is not a quantity of bytes; did you mean 5Ki?"),
-        ("much", "'much' is not a quantity of bytes such as 512Mi or 1.5Gi"),
+        ("100m", "'100m' is not a valid size: m stands for thousandths of a byte"),
+        ("-1Gi", "'-1Gi' is not a valid size: it is negative"),
+        ("1GB", "'1GB' is not a valid size. Did you mean 1G?"),
+        ("1gb", "'1gb' is not a valid size. Did you mean 1Gi?"),
+        ("1.5 GiB", "'1.5 GiB' is not a valid size. Did you mean 1.5Gi?"),
+        ("5K", "'5K' is not a valid size. Did you mean 5Ki?"),
+        ("much", "'much' is not a valid size. Use a value such as 512Mi or 1.5Gi"),
         ("8Ei", "'8Ei' is more than 2^63 - 1 bytes"),
     ],
 )
@@ -91,7 +91,9 @@ def test_invalid_quantity_gets_a_suggestion(written, told):
 
 
 def test_huge_quantity_gets_a_short_error():
-    with pytest.raises(ValueError, match=r"^.{60} is not a quantity of bytes such as") as refusal:
+    with pytest.raises(
+        ValueError, match=r"^.{60} is not a valid size. Use a value such as"
+    ) as refusal:
         units.parse_bytes("9" * 1_000_000)
     assert len(str(refusal.value)) < 120
 
@@ -159,8 +161,8 @@ def test_parses_durations(text, seconds):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("", "empty"), ("90", "no unit"), ("1h30", "30 at its end"), ("-5m", "negative"),
-        ("1M", "minutes or months"), ("1y", "differ in length"), ("1,5h", "point"),
+        ("", "empty"), ("90", "unit is missing"), ("1h30", "final 30 has no unit"), ("-5m", "negative"),
+        ("1M", "minutes or months"), ("1y", "vary in length"), ("1,5h", "point"),
         ("1:30", "1h30m or 1m30s"), ("5 parsecs", "not a unit"), ("1m1min", "twice"),
         ("nan", "expected"), ("inf", "expected"), ("P1M", "expected"), ("P", "expected"),
         ("9999999w", "1000 years"),

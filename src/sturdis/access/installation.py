@@ -45,14 +45,13 @@ def _own_script() -> str | None:
 
 
 def install_beside(package: str, python: str = "") -> str:
-    """Return the command that adds a package; with `python`, it changes to that release too."""
+    """Return the command that adds a package, or starts Sturdis with it and with `python`."""
     prefix, runner = Path(sys.prefix), _runner(sys.prefix)
     options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
         return shell_command("uv", "tool", "install", *options, _source())
     if runner or python:  # uv fetches a Python that the machine lacks
-        uvx = shell_command("uvx", *options, "--from", _source(), "sturdis")
-        return f"start Sturdis as {uvx}" + ("" if "uvx" in runner else ", which needs uv")
+        return shell_command("uvx", *options, "--from", _source(), "sturdis")
     if (prefix / "pipx_metadata.json").exists():
         return shell_command("pipx", "inject", prefix.name, package)
     if any(prefix.glob("[Ll]ib/**/site-packages/pip")) or sys.prefix == sys.base_prefix:

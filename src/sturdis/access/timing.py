@@ -24,6 +24,6 @@ class TimedRequest:
         request = (self._action, self._subject)
         # A caller that stops reading a download early has not made it fail.
         if error is None or isinstance(error, GeneratorExit):
-            self._logger.debug("%s %s: %s (%.1f ms)", *request, self.result, took_ms)
+            self._logger.debug("%s %s: %s (%.1fms)", *request, self.result, took_ms)
         else:
-            self._logger.debug("%s %s: failed with %s (%.1f ms)", *request, error, took_ms)
+            self._logger.debug("%s %s: failed with %s (%.1fms)", *request, error, took_ms)

@@ -158,7 +158,7 @@ class _ApplyProgress:
         for warning in plan.warnings:
             plan_screen.warn(self.output, warning)
         if not self.output.json or not self.dry_run:
-            ending = plan_screen.DRY_RUN if self.dry_run else ""
+            ending = screen.DRY_RUN if self.dry_run else ""
             text = screen.sections(_plan_text(self.spec, plan), ending)
             self.output.text(text, err=not self.dry_run)
         self.plan = plan

@@ -133,7 +133,7 @@ class _GrowProgress:
         for warning in growth.warnings:
             plan_screen.warn(self.output, warning)
         if self.dry_run and not self.output.json:
-            self.output.text(screen.sections(_plan_text(self.about, growth), plan_screen.DRY_RUN))
+            self.output.text(screen.sections(_plan_text(self.about, growth), screen.DRY_RUN))
         elif not self.dry_run and not growth.is_done:
             self.output.text(_plan_text(self.about, growth), err=True)
         if self.dry_run:

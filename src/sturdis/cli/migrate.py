@@ -196,7 +196,7 @@ class _Progress(AbstractContextManager["_Progress"]):
             self.output.warning(warning)
         if not (self.dry_run and self.output.json):
             text = _plan_text(planned, forward=self.forward)
-            note = "Dry run: nothing was changed." if self.dry_run else ""
+            note = screen.DRY_RUN if self.dry_run else ""
             self.output.text(screen.sections(text, note), err=not self.dry_run)
         if self.dry_run:
             return False

@@ -130,7 +130,7 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
     where = "The current directory" if plan.folder == "." else plan.folder
     output.text(text or screen.headline(f"{where} is up to date", "green"))
     if check and plan.changes:
-        output.aside(plan_screen.DRY_RUN)
+        output.aside(screen.DRY_RUN)
         return errors.CHECK_FAILED
     return errors.OK
 

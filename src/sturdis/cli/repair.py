@@ -29,9 +29,6 @@ SHOWN = 3
 """Maximum number of items per section, so that the plan fits a screen; JSON has all."""
 
 
-_DRY_RUN = "Dry run: nothing was changed."
-
-
 def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
     """Return the result as text, or the plan of a dry run; `server` is the value of --server."""
     plan = repaired.plan
@@ -45,7 +42,7 @@ def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = Non
             *map(screen.paragraph, _notes(plan)),
         )
     if dry_run or not repaired.done:
-        return screen.sections(plan_text(plan), _DRY_RUN if dry_run else "")
+        return screen.sections(plan_text(plan), screen.DRY_RUN if dry_run else "")
     skipped = ""
     if keys := plan.losses.unplaced_keys:
         skipped = screen.problem(
@@ -471,5 +468,5 @@ def _undo(output: Output, data: Path, *, dry_run: bool, yes: bool, keep: Path | 
         "from": undone.source,
         "copy": undone.keep,
     }
-    note = _DRY_RUN if dry_run and undone.source else ""
+    note = screen.DRY_RUN if dry_run and undone.source else ""
     output.answer(values, screen.sections(undone_text(undone), note))

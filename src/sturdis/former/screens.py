@@ -1,12 +1,29 @@
 """Released names of the command line's output code that today's commands do not use."""
 
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from sturdis.cli.shared import progress
+from sturdis.cli.shared.output import Output
 
 FEWEST_FOLDED = 5
 LOOK_SECONDS = 1.0
 SAMPLE = 100
+ALIGNED = 60
+ROOMY = 90
+REDRAW_SECONDS = 0.1
+WIDTHS = {
+    "waiting": 8, "active": 7, "delayed": 8, "failed": 7, "oldest": 8, "running": 8,
+    "in/s": 6, "out/s": 6, "workers": 8, "parents": 8,
+}  # fmt: skip
+
+
+@contextmanager
+def job_progress(output: Output, template: str) -> Iterator[Callable[[int], None]]:
+    """Yield a callback that shows a job count, which it fills into `template`."""
+    with progress.task(output, template.format(0)) as show:
+        yield lambda jobs: show(template.format(jobs))
 
 
 def queue_names(ctx: object, _parameter: object, typed: str) -> list[str]:  # noqa: ARG001  as released

@@ -351,7 +351,7 @@ def test_the_debug_log_has_requests_and_retries_but_no_token(configure, tmp_path
     log = "\n".join(lines)
     request = r"GET /api/v1/namespaces/default/pods/redis-0"
     assert f"kubeconfig: {tmp_path / 'config'}, context x" in log
-    assert re.search(rf"{request}: 401 \([\d.]+ ?ms\)\nretrying .*\n{request}: 404 ", log)
+    assert re.search(rf"{request}: 401 \([\d.]+ms\)\nretrying .*\n{request}: 404 ", log)
     assert f"{request}/exec: 101" in log
     assert "SECRET" not in log
     assert "stale" not in log

@@ -72,7 +72,7 @@ class RequestLog:
             name if count == 1 else f"{count} x {name}" for name, count in batch.outcomes.items()
         ]
         took_ms = 1000 * (time.monotonic() - batch.began)
-        logger.debug("%s %s (%.1f ms)", self._server, ", ".join(parts), took_ms)
+        logger.debug("%s %s (%.1fms)", self._server, ", ".join(parts), took_ms)
 
 
 def request_log(address: Address) -> RequestLog | None:

@@ -1,7 +1,6 @@
 """`sturdis queues export`: save whole queues in a file."""
 
 from collections import Counter
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,15 +17,12 @@ from sturdis.model.bullmq.text import escaped
 from sturdis.text.units import counted, human_bytes, listed, printable
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Iterator
 
     from sturdis.queues.export_run import Exported
 
 SHOWN = 5
 """Maximum number of queues named in a warning."""
-
-REDRAW_SECONDS = 0.1
-"""Deprecated: `progress` decides when to redraw."""
 
 
 @click.command("export", cls=TargetCommand)
@@ -73,13 +69,6 @@ def export(
     else:
         output.text(_summary(server, file, exported, is_search=not names))
     return errors.OK if exported.coverage.is_complete else errors.UNDETERMINED
-
-
-@contextmanager
-def job_progress(output: Output, template: str) -> "Iterator[Callable[[int], None]]":
-    """Yield a callback that shows a job count, which it fills into `template`."""
-    with progress.task(output, template.format(0)) as show:
-        yield lambda jobs: show(template.format(jobs))
 
 
 def _values(exported: "Exported") -> dict[str, object]:

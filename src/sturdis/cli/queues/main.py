@@ -174,13 +174,6 @@ def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> Non
 AROUND = 5
 """The fewest screen lines that the headline, the header and the totals take."""
 
-ALIGNED, ROOMY = 60, 90
-WIDTHS = {
-    "waiting": 8, "active": 7, "delayed": 8, "failed": 7, "oldest": 8, "running": 8,
-    "in/s": 6, "out/s": 6, "workers": 8, "parents": 8,
-}  # fmt: skip
-"""Deprecated, as are `ALIGNED` and `ROOMY`: `overview` lays out the table."""
-
 
 def _values(target: str, overview: "Table") -> dict[str, object]:
     return {

@@ -9,8 +9,6 @@ if TYPE_CHECKING:
     from sturdis.deploy.apply.plan import Step
     from sturdis.model.commands import Commands
 
-DRY_RUN = "Dry run: nothing was changed."
-
 
 def message(label: str, text: str, stream: object = None) -> str:
     """Return a plan's warning or problem: its first line says what is wrong, the rest the fix."""

@@ -20,7 +20,7 @@ GAP = 2
 
 DRY_RUN = "Dry run: nothing was changed."
 
-_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red"}
+_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red", "jobs": "red"}
 
 
 def sections(*parts: str) -> str:

@@ -207,7 +207,8 @@ def _number_problem(kind: str, value: str, shown: str) -> str:
 
 def _unprintable(text: str) -> str:
     """Return the problem of an invisible character in a key or value, if there is one."""
-    for char in text:
+    # Between letters of Persian and Indic scripts, a joiner is part of the spelling.
+    for char in re.sub("(?<=[^\\x00-\\x7f])[\u200c\u200d](?=[^\\x00-\\x7f])", "", text):
         if char in "\r\n\x85\u2028\u2029":
             return "line breaks are not allowed here"
         if "\ud800" <= char <= "\udfff":
