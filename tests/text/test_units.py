@@ -161,7 +161,8 @@ def test_parses_durations(text, seconds):
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
-        ("", "empty"), ("90", "unit is missing"), ("1h30", "final 30 has no unit"), ("-5m", "negative"),
+        ("", "empty"), ("90", "unit is missing"), ("1h30", "final 30 has no unit"),
+        ("-5m", "negative"),
         ("1M", "minutes or months"), ("1y", "vary in length"), ("1,5h", "point"),
         ("1:30", "1h30m or 1m30s"), ("5 parsecs", "not a unit"), ("1m1min", "twice"),
         ("nan", "expected"), ("inf", "expected"), ("P1M", "expected"), ("P", "expected"),

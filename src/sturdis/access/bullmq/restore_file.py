@@ -213,7 +213,10 @@ class _Exports:
                 yield "the last line is missing: the export was interrupted or the file truncated"
                 continue
             if self._lines[name] < end.lines:
-                yield f"it contains only {self._lines[name]:,} of the {end.lines:,} lines that were written"
+                yield (
+                    f"it contains only {self._lines[name]:,} of the {end.lines:,} lines that "
+                    "were written"
+                )
             yield from end.gaps
 
 
