@@ -23,7 +23,6 @@ from sturdis.model.aof.guard import CutTail, GuardResult
 from sturdis.model.aof.manifest import Manifest
 from sturdis.model.aof.scan import Scan, Tail
 from sturdis.model.servers import Server
-from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
     from sturdis.model.rdb.checksum import Verdict
@@ -96,8 +95,7 @@ def read_manifest(folder: Path, parts: Path) -> Manifest | None:
         do = (
             "copy the data while the server is stopped, and rename the manifest in the copy:\n"
             f"  {{}}\n"
-            "Then start the server:\n"
-            f"  {sturdis()} up"
+            f"{guard.START_AGAIN}"
         )
         guard.refuse_other_name(str(parts), names, do)
         raise guard.missing_manifest(str(parts), names)

@@ -64,6 +64,8 @@ def export(
         )  # fmt: skip
     for warning in _warnings(exported):
         output.warning(warning)
+    if file.suffix == ".gz":
+        output.warning(f"{file} is not compressed. Exports are always written as plain text.")
     if output.json:
         output.value({"target": server, "file": str(file.absolute()), **_values(exported)})
     else:

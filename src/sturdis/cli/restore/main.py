@@ -111,23 +111,25 @@ class _Typed:
 @click.option(
     "--only",
     is_flag=True,
-    help="Restore only the first bulk deletion after TIME. Requires --queue.",
+    help="Restore only the first bulk deletion after TIME. Requires --queue or --all-queues.",
 )
 @click.option(
     "--include-removed",
     is_flag=True,
     help="Also restore jobs that were deleted with job.remove(), or that disappeared while the "
-    "backup was not running. Requires --queue.",
+    "backup was not running. Requires --queue or --all-queues.",
 )
 @click.option(
     "--new-ids",
     is_flag=True,
-    help="Also restore jobs whose custom ID or deduplication ID has been reused. Requires --queue.",
+    help="Also restore jobs whose custom ID or deduplication ID has been reused. Requires --queue "
+    "or --all-queues.",
 )
 @click.option(
     "--rerun-active",
     is_flag=True,
-    help="Run jobs again that were active, instead of restoring them as failed. Requires --queue.",
+    help="Run jobs again that were active, instead of restoring them as failed. Requires --queue "
+    "or --all-queues.",
 )
 @click.option(
     "--again",
@@ -138,7 +140,7 @@ class _Typed:
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
-    help="Major version of BullMQ, if it cannot be detected. Requires --queue.",
+    help="Major version of BullMQ, if it cannot be detected. Requires --queue or --all-queues.",
 )
 @click.option(
     "--pause/--no-pause",

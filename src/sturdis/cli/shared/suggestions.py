@@ -128,7 +128,7 @@ def usage_error(error: click.UsageError, arguments: Sequence[str]) -> UsageError
         message = f"unknown option {error.option_name}"
         if similar := closest(error.option_name, _harmless_options(ctx)):
             do = f"did you mean {similar}? To see all options, run:\n  {path} --help"
-    what = without_passwords(message, typed=arguments).splitlines()[0].removesuffix(".")
+    what = " ".join(without_passwords(message, typed=arguments).split()).removesuffix(".")
     usage = " ".join((path, *ctx.command.collect_usage_pieces(ctx))) if ctx else f"{path} COMMAND"
     return UsageError("usage", what[:1].lower() + what[1:], why=f"the usage is `{usage}`", do=do)
 

@@ -18,7 +18,7 @@ from sturdis.model import address as addresses
 from sturdis.model import replies
 from sturdis.model import target as aims
 from sturdis.model.target import TargetRequest, UpServer
-from sturdis.text.invocation import sturdis
+from sturdis.text.invocation import COMMAND, sturdis
 
 EVERY = 0.05
 """Poll interval in seconds while a process starts or stops."""
@@ -67,7 +67,12 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
         log_offset = log.tell()
         command = [*RUN_MODULE, "sturdis", "up", *words]
         process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            command,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env={**os.environ, COMMAND: sturdis()},  # its errors are shown to this user
         )
     started = None
     try:

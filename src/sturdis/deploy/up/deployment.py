@@ -171,8 +171,7 @@ def _not_ours(folder: DataFolder, why: str) -> DataError:
         why=why,
         do="stop that server, which saves its data before it exits:\n"
         f"  kill {folder.left_behind}\n"
-        "Then start a new one:\n"
-        f"  {sturdis()} up",
+        "Then run this command again without --adopt",
     )
 
 

@@ -18,7 +18,6 @@ from sturdis.model.aof.manifest import Manifest, ManifestError
 from sturdis.model.aof.scan import Scan, Tail
 from sturdis.model.commands import PLAIN, shell_command
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
 
 MAX_CUT = 1 << 20
 """Most bytes of commands or zeros truncated without asking; BullMQ's longest MULTI had 247 KB."""
@@ -159,6 +158,9 @@ def require_consistency(path: str, manifest: Manifest, files: Mapping[bytes, Fil
         )
 
 
+START_AGAIN = "Then start the server again, with the same options as before"
+"""A bare `up` would start an empty server on the default directory, as if the jobs were gone."""
+
 NO_RDB = (
     "the file has no RDB header. If it was emptied, a server would load it as if it had no data"
 )
@@ -252,18 +254,13 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
         do="see what can be recovered (you are asked before anything is changed):\n"
         f"  {_repair(path.rpartition('/')[0])}\n"
         "Or discard everything after that byte, keeping a copy of the file:\n"
-        f"  {truncate}\n"
-        "Then start the server:\n"
-        f"  {sturdis()} up",
+        f"  {truncate}\n" + START_AGAIN,
     )
 
 
 def _or_repair(aof_directory: str) -> str:
     """Return the end of advice that began with a manual fix: repair instead, then start."""
-    return (
-        f"Or repair the directory:\n  {_repair(aof_directory)}\n"
-        f"Then start the server:\n  {sturdis()} up"
-    )
+    return f"Or repair the directory:\n  {_repair(aof_directory)}\n{START_AGAIN}"
 
 
 def _repair(aof_directory: str) -> str:
