@@ -21,7 +21,9 @@ CODES: Mapping[str, str] = {
     "usage.tls": "invalid TLS certificate, key or CA",
     "spec.invalid": "sturdis.yaml is invalid; the problems are listed by line",
     "spec.unreadable": "cannot read the config file",
-    "spec.topology": "the command or data directory does not support this topology",
+    "spec.topology": (
+        "the command or data directory does not support this topology (single server or Sentinel)"
+    ),
     "spec.no_repository": "no Git repository for Argo CD",
     "spec.work_tree": "Git cannot read the output directory's working tree",
     "server.missing": "no suitable server binary found",

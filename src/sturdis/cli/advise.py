@@ -63,8 +63,8 @@ def command(
 ) -> int:
     """Estimate spare capacity and suggest how to scale.
 
-    Measures the server's current load, and reports how many times that load each resource can
-    handle. Run it under typical load. It does not change anything on the server.
+    Measures the server's current load, and reports how many times that load each resource could
+    handle at most. Run it under typical load. It does not change anything on the server.
     """
     from sturdis.health.advise import run
 

@@ -62,7 +62,7 @@ COLOURS = {"create": "green"} | dict.fromkeys(
     metavar="SECONDS",
     help="How long to wait for the deployment to become ready; 0 does not wait (default: the "
     "startup timeout plus 120s). Sturdis always waits for a new proxy before sending clients "
-    "to it, for this long or otherwise for 180s.",
+    "to it, for the same timeout (180s if none is set).",
 )
 @json_option
 @click.pass_obj

@@ -67,7 +67,7 @@ if TYPE_CHECKING:
     "copies",
     is_flag=True,
     help="Copy the keys instead of replicating, for servers that do not allow REPLICAOF. With "
-    "--abort, this replaces the old server's outdated data.",
+    "--abort, the copy replaces the old server's outdated data.",
 )
 @dry_run_option
 @yes_option

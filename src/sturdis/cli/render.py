@@ -64,7 +64,8 @@ COMMENT_WIDTH = 98
     "-y",
     "--yes",
     is_flag=True,
-    help="Do not ask before overwriting edited files or writing despite the problems shown.",
+    help="Do not ask before overwriting edited files or before writing files when problems were "
+    "found.",
 )
 @json_option
 @click.pass_obj

@@ -153,7 +153,10 @@ def _section(title: str, items: Iterable[str]) -> str:
 
 def _notes(plan: "Plan") -> Iterator[str]:
     if plan.unread:
-        yield f"The base file was written by a newer server and is left unchanged: {plan.unread}."
+        yield (
+            "The base file was written by a newer server and is left unchanged, because Sturdis "
+            f"cannot parse it ({plan.unread})."
+        )
     if plan.newer:
         yield f"{plan.newer}."
 
@@ -191,7 +194,10 @@ def _losses(plan: "Plan") -> Iterator[str]:
             "database 0 unless their Redis URL or options select another."
         )
     if len(losses.unplaced) > 1:
-        yield "The number applies to the first group of keys that it fits. Check the counts below."
+        yield (
+            "The database number applies to the first group of keys that it is in range for. "
+            "Check the counts below."
+        )
 
 
 def _require_database(plan: "Plan", command: Sequence[str]) -> None:

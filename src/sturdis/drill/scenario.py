@@ -93,7 +93,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         limits = [limit for limit in given if limit is not None]
         if not limits:
             raise ValueError(
-                "must set `equals`, `at_least` or `at_most`, or else any value would pass"
+                "must set `equals`, `at_least` or `at_most`, because otherwise any value would pass"
             )
         if any(map(isnan, limits)):
             raise ValueError("the limits must be numbers")

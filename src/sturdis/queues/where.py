@@ -75,7 +75,7 @@ def condition(expression: str) -> Condition:
             "--where requires the CEL library, which is not installed",
             why=f"cel-expr-python requires Python {python} or older" if python else str(error),
             do="filter with --data, --contains, --reason, --name or --since instead. To get "
-            "Sturdis with the library, use this command:\n"
+            "Sturdis with the CEL library, use this command:\n"
             f"  {installation.install_beside('cel-expr-python', python)}",
         ) from error
     if len(expression) > LONGEST:

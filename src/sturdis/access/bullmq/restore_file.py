@@ -210,7 +210,9 @@ class _Exports:
     def gaps(self) -> Iterator[str]:
         for name in {**self._lines, **self.ends}:
             if (end := self.ends.get(name)) is None:
-                yield "the last line is missing: the export was interrupted or the file truncated"
+                yield (
+                    "the last line is missing: the export was interrupted or the file was truncated"
+                )
                 continue
             if self._lines[name] < end.lines:
                 yield (

@@ -123,7 +123,8 @@ def _not_found(
             "cluster.not_found",
             f"namespace {what.namespace} does not exist, so it cannot contain {what}",
             why=message,
-            do="create the namespace, or ask your cluster administrator to, then try again:\n"
+            do="create the namespace, or ask your cluster administrator to create it, then try "
+            "again:\n"
             f"  {create}",
         )
     return ClusterError(

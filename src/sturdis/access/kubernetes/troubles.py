@@ -39,7 +39,7 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     (
         r"Can't handle RDB format version",
         LogMeaning(
-            "the data was written by a newer server version than this image contains",
+            "the data was written by a newer server version than the one in this image",
             "set engine.image to the version that wrote the data, or a newer one",
         ),
     ),
@@ -273,7 +273,7 @@ def _not_adopted(state: DeploymentState, pod: Manifest, commands: Commands) -> I
             event["message"],
             (
                 "back up the pod's data, then delete the pod so that the StatefulSet creates its "
-                "own:\n"
+                "own pod:\n"
                 f"  {delete}"
             ),
         )

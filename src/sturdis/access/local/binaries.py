@@ -100,7 +100,7 @@ def inspect(path: str) -> Server:
         raise ServerError(
             "server.unknown",
             f"{path} is not a Redis or Valkey server",
-            why="running it with `--version` did not print a server version within "
+            why="running the binary with `--version` did not print a server version within "
             f"{VERSION_SECONDS:.0f}s",
             do="pass the path of redis-server or valkey-server to --server",
         )

@@ -15,7 +15,9 @@ from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
 
-NO_ROOM = ErrorReply("the server has too little free memory to send it, or limits reply sizes")
+NO_ROOM = ErrorReply(
+    "the server has too little free memory to send the reply, or it limits the size of replies"
+)
 """Stands for a reply that is too large: the command was not sent, or the server rejected it."""
 
 _READS = frozenset((

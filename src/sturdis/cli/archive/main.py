@@ -84,9 +84,9 @@ def status_command(output: Output, source: Source) -> int:
 def accept_command(output: Output, store: str, queue: tuple[str, ...], point: str | None) -> None:
     """Acknowledge lost jobs without restoring them.
 
-    This clears the alert, so `status` and `prove` pass again. Without options, it acknowledges
-    every loss. Nothing is deleted now, but the restore points that contain the jobs are pruned
-    when their retention period ends.
+    This command clears the alert, so `status` and `prove` pass again. Without options, it
+    acknowledges every loss. Nothing is deleted now, but the restore points that contain the jobs
+    are pruned when their retention period ends.
     """
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
@@ -138,8 +138,8 @@ def prove_command(output: Output, source: Source, server: str | None) -> int:
     """Test a restore, and compare the result with the server.
 
     Restores the backup into a temporary Redis server. Then it compares the number of keys without
-    an expiry, and of jobs in each queue and state, at the same replication offset. In export mode,
-    the last export is restored and compared with the counts recorded in it.
+    an expiry, and the number of jobs in each queue and state, at the same replication offset. In
+    export mode, the last export is restored and compared with the counts recorded in it.
 
     The result is saved for `archive status`. The exit code is 1 if the counts differ.
     """

@@ -62,7 +62,7 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
 @click.option(
     "--thrifty/--no-thrifty",
     default=None,
-    help="Save changes every 15s. This costs far less, but can lose up to 15s of changes "
+    help="Save changes every 15s. This option costs far less, but can lose up to 15s of changes "
     "(default: only in export mode, on providers that bill per command).",
 )
 @click.option(
@@ -115,7 +115,7 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
     type=click.IntRange(0, 65535),
     metavar="PORT",
     help="In Kubernetes, serve the backup on this port for the nightly restore test, and for a "
-    "server that lost its volume.",
+    "server that lost its volume. Both download the backup from this port.",
 )
 @click.option(
     "--cluster-ca",
@@ -143,8 +143,8 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
     +@read +@transaction +select +time ~*. If another backup process is using STORE, this one waits
     up to 3 minutes for it to exit.
 
-    In export mode (--exports), Sturdis only reads, and backs up the queues on all masters. It
-    follows their events, and saves each new job within a second. Such a backup can restore
+    In export mode (--exports), Sturdis only reads, and backs up the queues on all masters. Sturdis
+    follows the queues' events, and saves each new job within a second. Such a backup can restore
     queues, but not other data.
     """
     from sturdis.data.archive.stream.writer.maintenance import Policy

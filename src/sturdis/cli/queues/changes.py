@@ -174,8 +174,8 @@ def clean(
     """Delete old completed jobs and events to free memory.
 
     Cleans all queues unless you specify some, and works even when Redis is out of memory. The jobs
-    are saved to a file first. Unfinished jobs are never deleted, and neither are children whose
-    parent is still waiting for them.
+    are saved to a file first. Unfinished jobs are never deleted. A child job is also kept if its
+    parent is still waiting for it.
     """
     from sturdis.model.bullmq.queues import named
     from sturdis.queues import clean as cleaning

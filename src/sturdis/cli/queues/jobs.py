@@ -426,8 +426,8 @@ def remove(
     """Remove jobs by ID or filter.
 
     The jobs are saved to a file first, so you can undo the removal with `queues restore`. Filters
-    apply only to failed jobs, unless you pass --state or job IDs. Children whose parent is waiting
-    for them are skipped, and so is a scheduler's next job.
+    apply only to failed jobs, unless you pass --state or job IDs. Child jobs whose parent is
+    waiting for them are skipped, and so is a scheduler's next job.
     """
     return _change(output, "remove", queue, what.search((), ids), target, place, how)
 

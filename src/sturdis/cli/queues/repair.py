@@ -39,7 +39,7 @@ SHOWN = 12
 @click.option(
     "--failed-jobs",
     type=click.Choice(["relist", "drop"]),
-    help="Move failed jobs that are missing from the failed set back into it, or delete them.",
+    help="Move failed jobs that are missing from the failed set back to that set, or delete them.",
 )
 @click.option(
     "--stuck-parents",
@@ -87,9 +87,9 @@ def repair(
 ) -> int:
     """Fix the problems that `queues check` finds.
 
-    Deletes leaked and stale keys by default. Fixes that run, fail or delete unfinished jobs each
-    require an option. Every change is saved to a file first, so you can undo the repair with
-    `queues restore`.
+    Deletes leaked and stale keys by default. Fixes that run, fail or delete unfinished jobs must
+    each be enabled with an option. Every change is saved to a file first, so you can undo the
+    repair with `queues restore`.
 
     Exit code: 1 if a problem remains.
     """

@@ -336,7 +336,7 @@ def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
             listed = units.listed([queue.short for queue in queues], 8)
             raise UsageError(
                 "usage",
-                f"the backup has no lost jobs for {name}, so nothing was acknowledged",
+                f"the backup has recorded no lost jobs for {name}, so nothing was acknowledged",
                 why=f"it only has lost jobs for {listed}",
                 do=f"pass one of the queues that `{sturdis()} archive status` lists",
             )
@@ -353,7 +353,7 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
     if point is not None and point not in points:
         raise UsageError(
             "usage",
-            f"the backup has no lost jobs at {point}, so nothing was acknowledged",
+            f"the backup has recorded no lost jobs at {point}, so nothing was acknowledged",
             why=f"it only has lost jobs at {units.listed(points, 5)}"
             if points
             else "no loss was detected",

@@ -408,7 +408,7 @@ def require_readable(store: Store, owner: str = "") -> None:
         raise ArchiveError(
             "archive.not_ours",
             f"the backup at {store} may belong to another server",
-            why=f"{whose}, and this is {owner}. The other server's jobs could run twice",
+            why=f"{whose}, and this server is {owner}. The other server's jobs could run twice",
             do="use an empty backup location. If the other server is gone, restore its jobs "
             f"with `{sturdis()} restore`",
         )

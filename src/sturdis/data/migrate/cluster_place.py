@@ -181,8 +181,8 @@ class ClusterPlace(Place):
             raise MigrateError(
                 "migrate.clients",
                 f"the NetworkPolicy of {spec.name} would block {listed(shut_out, 5)}",
-                why=f"client pods need the label {label}. The old server also needs it for a "
-                "rollback",
+                why=f"client pods need the label {label}. The old server's pod also needs it for "
+                "a rollback",
                 do="label the pods:\n"
                 f"  {self.commands.kubectl('label', 'pod', *shut_out, label)}\n"
                 "Also add the label to the pod template of every client, so that new pods "

@@ -451,8 +451,8 @@ def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
         raise MigrateError(
             "migrate.differs",
             f"{follower} dropped writes from {leader}, so clients were not switched",
-            why=f"{observation.product} does not support these commands, which are listed in its "
-            f"log. {leader} still has all the data",
+            why=f"{observation.product} does not support these commands, which are listed in that "
+            f"server's log. {leader} still has all the data",
             do=f"empty {follower} (REPLICAOF NO ONE, FLUSHALL, FUNCTION FLUSH), then run the "
             "command again with --copy",
         )

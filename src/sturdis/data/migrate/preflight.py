@@ -349,7 +349,7 @@ def _target_warnings(survey: Survey) -> Iterator[str]:
     elif source.release.version[:2] < target.release.version[:2]:
         yield (
             f"once clients use commands that {source.product} does not support, a rollback has to "
-            "copy all keys. It is refused if that version cannot store the data"
+            "copy all keys. It is refused if the old server's version cannot store the data"
         )
 
 

@@ -145,7 +145,8 @@ class _QueueResolver:
         )
         self.undecided.append(
             f"{self._job_name(job_id)}: the job stays in {kept.decode()}, although a later write "
-            f"moves it to {last_seen.state.decode()}. If you had retried it, retry it again"
+            f"moves it to {last_seen.state.decode()}. If you had retried this job, you need to "
+            "retry it again"
         )
 
     def _move(

@@ -377,7 +377,10 @@ class _Writer:
                 self._note(
                     unit,
                     number,
-                    "the job that it popped cannot be determined without the lost data",
+                    (
+                        "the job that it popped is unknown, because that information was in the "
+                        "lost data"
+                    ),
                 )
                 return ()
             self._mender.mending.explicit += 1

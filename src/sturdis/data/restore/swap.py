@@ -64,8 +64,8 @@ def plan(live: Contents, restored: Contents, databases: int, maxmemory: int, nam
     if len(free) < len(needed) or any(db >= databases for db in needed):
         listed = ", ".join(map(str, needed))
         why = (
-            f"each restored database ({listed}) needs an unused one for staging, but the server "
-            f"has {len(free)} unused of {databases}"
+            f"each restored database ({listed}) needs an unused database for staging, but the "
+            f"server has {len(free)} unused out of {databases}"
         )
         raise _no_room(name, why, "increase the server's `databases` setting")
     alone = live.overhead + restored.memory

@@ -157,7 +157,7 @@ def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: lis
         warnings.append(
             "the pod was not labeled yet, because the new labels would remove it from the "
             "current Service\n"
-            "after the sync has replaced that Service, run this again:\n"
+            "after the sync has replaced that Service, run this command again:\n"
             f"  {facts.adopt_command}"
         )
     elif label:

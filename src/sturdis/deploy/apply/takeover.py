@@ -247,8 +247,8 @@ def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
             "renamed"
         ),
         (
-            f"set storage.existingClaim: {claim} in sturdis.yaml. That rules out topology: "
-            "sentinel.\n"
+            f"set storage.existingClaim: {claim} in sturdis.yaml. With that setting, you cannot "
+            "use topology: sentinel.\n"
             f"If you will need Sentinel, {_migration(spec, facts)}"
         ),
     )
@@ -490,9 +490,11 @@ def _wrong_persistence(
     elif persistence.databases > servers.DATABASES:
         yield refused(
             spec,
-            f"it has {persistence.databases} databases, but the new server has "
-            f"{servers.DATABASES}. Commands in the append-only file for the extra databases would "
-            "be applied to the wrong ones",
+            (
+                f"it has {persistence.databases} databases, but the new server has "
+                f"{servers.DATABASES}. Commands in the append-only file for the extra databases "
+                "would be applied to the wrong databases"
+            ),
             f"move all data out of databases {servers.DATABASES} and higher, and start a rewrite:\n"
             f"  {cli('bgrewriteaof')}\nThen {wait}\n"
             f"Then restart the server with databases {servers.DATABASES}, and {again}",

@@ -175,8 +175,8 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
         yield ClusterError(
             "cluster.not_serving",
             f"pod/{first} is not ready, and {facts.earlier_claims[0].name} contains older data",
-            why="the new servers need a running server to detect that their volumes are out of "
-            "date",
+            why="the new replicas must connect to a running server to detect that their volumes "
+            "are out of date",
             do="fix the pod first. To find the cause, set topology: single and run:\n"
             f"  {commands.sturdis('doctor')}",
         )
@@ -184,7 +184,7 @@ def _scale_out_objections(spec: Spec, facts: Facts, live: Manifest) -> Iterator[
         yield ClusterError(
             "cluster.not_serving",
             f"pod/{first} is not ready, so the change to Sentinel could not finish",
-            why="the two new servers must copy its data before the rollout replaces it",
+            why="the two new servers must copy its data before the rollout replaces that pod",
             do="fix the pod first. To find the cause, set topology: single and run:\n"
             f"  {commands.sturdis('doctor')}",
         )

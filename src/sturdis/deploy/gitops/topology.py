@@ -63,7 +63,7 @@ def _deployment_warnings(spec: Spec, before: Manifest, prepare: str) -> Iterator
         return
     yield (
         f"this change replaces three servers with one. A sync alone stops the master, and {first} "
-        "would refuse to start because it may be missing the latest jobs\n"
+        "would refuse to start, because it may be missing the latest jobs\n"
         f"before you push, prepare the servers (see {RUNBOOK}):\n"
         f"  {prepare}"
     )

@@ -61,7 +61,7 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             "output.file",
             "cannot open the log file for the background server",
             why=f"{error.filename}: {error.strerror}",
-            do=f"run the server in the foreground, without -d:\n  {sturdis()} up",
+            do="run the same command without -d, to start the server in the foreground",
         ) from error
     with log:
         log_offset = log.tell()

@@ -105,7 +105,7 @@ def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
         "--adopt": (request.adopt, "its servers always exit together with Sturdis"),
         "--archive with archive.maxLoss": (
             request.archive is not None and request.spec.archive.max_loss is not None,
-            "the master accepts writes while any replica responds, even if the backup is behind",
+            "the master accepts writes as long as one replica responds, even if the backup lags",
         ),
         "--bind": (request.bind is not None, "the sentinels advertise the servers as 127.0.0.1"),
         "--board": (board, "bull-board does not switch to the new master after a failover"),

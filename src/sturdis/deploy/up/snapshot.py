@@ -43,7 +43,8 @@ def compare(folder: DataFolder, server: Server) -> str:
     if unloaded := forms.passed_over(contents):
         doctor_command = PLAIN.sturdis("doctor", "--data", contents.folder)
         return (
-            f"a server was once started without loading the data in {unloaded.name}. Inspect it:\n"
+            f"a server was previously started without loading the data in {unloaded.name}. "
+            "Inspect it:\n"
             f"  {doctor_command}"
         )
     note = forms.newer_beside(contents)

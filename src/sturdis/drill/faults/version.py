@@ -53,8 +53,8 @@ class VersionFault(RigFault):
                 "drill.lacking",
                 f"no server found on this machine that {self.wanted} {self.old}",
                 why=f"servers checked: {', '.join(sorted(set(map(str, known)))) or 'none'}",
-                do="copy the drill's YAML file, and add `to: PATH` to its fault, with the path "
-                "of a suitable server binary",
+                do="copy the drill's YAML file, and add `to: PATH` to the drill's fault, with "
+                "the path of a suitable server binary in place of PATH",
             )
         self.other = max(
             suitable, key=lambda server: (server.product == self.old.product, server.version)

@@ -66,7 +66,10 @@ MOVES: Sequence[Move] = (
         "Valkey or Redis Cluster",
         frozenset({"memory", "disk", "connections", "processor", "benchmark", "restart", "fork"}),
         "The same as several servers, but behind one address.",
-        "Each shard has the same risk as Sentinel. You must drain the queues to migrate.",
+        (
+            "Each shard has the same risk as a Sentinel deployment. You must drain the queues to "
+            "migrate."
+        ),
         (
             "Run six servers, and add a hash tag such as {mails} to each queue name. All "
             "queues of a "
@@ -77,9 +80,8 @@ MOVES: Sequence[Move] = (
         "Dragonfly",
         frozenset({"fork"}),
         (
-            "No fork pauses. On 2 cores, it processed 0.6 to 1.4 times as many jobs as "
-            "Redis 7, not "
-            "25 times as many. It was not measured on more cores."
+            "No pauses are caused by forking. On 2 cores, Dragonfly processed 0.6 to 1.4 times "
+            "as many jobs as Redis 7, not 25 times as many. It was not measured on more cores."
         ),
         (
             "A crash loses all jobs added since the last snapshot. Snapshots are at least a minute "
@@ -162,13 +164,14 @@ def judge(
         return Verdict(
             stay=True,
             text=f"No need to scale: capacity is {times} the current load (limiting resource: "
-            f"{bottleneck.name}). When it drops below {COMFORTABLE:.0f}x, switch to {names}.",
+            f"{bottleneck.name}). When capacity drops below {COMFORTABLE:.0f}x, switch to "
+            f"{names}.",
         )
     return Verdict(
         stay=False,
-        text=f"Time to scale: capacity is only {times} the current load (limiting resource: "
-        f"{bottleneck.name}). Apply any tuning tips first. If that is not enough, switch to "
-        f"{names}.",
+        text=f"Time to scale up, because capacity is only {times} the current load (limiting "
+        f"resource: {bottleneck.name}). Apply any tuning tips first. If that is not enough, "
+        f"switch to {names}.",
     )
 
 

@@ -99,8 +99,8 @@ def _memory(facts: ServerFacts, info: Mapping[str, str], load: Workload) -> Room
         available = facts.machine.memory_limit
         limit = 0 if isinstance(available, Unseen) else available * specs.MAXMEMORY_PERCENT // 100
         limited_by = (
-            f"the part of {facts.machine.limited_by} that is available for data, as maxmemory is "
-            "not set"
+            f"the part of {facts.machine.limited_by} that is available for data, because "
+            "maxmemory is not set"
         )
     used = replies.counted_memory(info)
     if not limit or not number("used_memory"):

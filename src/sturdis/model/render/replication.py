@@ -36,7 +36,7 @@ def require_possible(spec: Spec) -> None:
         ),
         "archive.maxLoss": (
             spec.archive.store and spec.archive.max_loss,
-            "the master accepts writes while any replica responds, even if the backup is behind",
+            "the master accepts writes as long as one replica responds, even if the backup lags",
         ),
     }
     for key, (is_set, why) in problems.items():

@@ -83,7 +83,7 @@ class Storage(Section, frozen=True):
         Subdomain | None,
         Meta(
             description="Existing PersistentVolumeClaim to use instead of a new one, of any class. "
-            "Default none: the StatefulSet creates data-NAME-0. Set `size` to the size of "
+            "Default none, so the StatefulSet creates data-NAME-0. Set `size` to the size of "
             "the claim."
         ),
     ] = None
@@ -226,9 +226,9 @@ class Pod(Section, frozen=True):
         Annotated[int, Meta(ge=1, le=3600)] | None,
         Meta(
             description="Seconds until the pod is evicted from a node that is not ready, so that "
-            "Longhorn can move it. Default none: Kubernetes waits 300s. This does not fence "
-            "the node. If the node is only disconnected, the old server keeps acknowledging "
-            "jobs that are then lost (docs/failures.md)."
+            "Longhorn can move it. Default none, so Kubernetes waits 300s. Evicting the pod "
+            "does not fence the node. If the node is only disconnected, the old server keeps "
+            "acknowledging jobs that are then lost (docs/failures.md)."
         ),
     ] = None
 
@@ -324,7 +324,8 @@ class Thresholds(Section, frozen=True):
             ge=1,
             le=1_000_000,
             description="RedisConnectionsHigh fires after 5 minutes above this many connections. "
-            "Default 100. BullMQ opens one or two per queue and worker, so more suggests a leak.",
+            "Default 100. BullMQ opens one or two per queue and worker, so a higher number "
+            "suggests a leak.",
         ),
     ] = 100
     memory_percent: Annotated[
@@ -355,7 +356,7 @@ class Board(Section, frozen=True):
         Image | None,
         Meta(
             description="Container image with Node, bull-board and BullMQ, which you build "
-            "yourself (docs/board.md). Default none: bull-board is not deployed."
+            "yourself (docs/board.md). Default none, so bull-board is not deployed."
         ),
     ] = None
     password_secret: Annotated[
@@ -396,7 +397,8 @@ class Monitoring(Section, frozen=True):
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,
         Meta(
             description="URL of your team's copy of docs/operations.md, used for each alert's "
-            "runbook_url link. Default none: alerts show the file's path."
+            "runbook_url link. Default none, so alerts show the file's path instead of a "
+            "link."
         ),
     ] = msgspec.field(default=None, name="runbookURL")
     dashboard: Annotated[

@@ -47,8 +47,8 @@ class Archive(Section, frozen=True):
         Annotated[str, Meta(pattern=DURATION)] | None,
         Meta(
             description="How long to keep backups, at least one day. Default 30d. Older data is "
-            "deleted after each successful restore test, so never with `prove: false`. With null, "
-            "nothing is deleted."
+            "deleted after each successful restore test, so nothing is deleted with "
+            "`prove: false`. With null, nothing is deleted either."
         ),
     ] = "30d"
     max_loss: Annotated[

@@ -14,8 +14,8 @@ class Proxy(Section, frozen=True):
         Image | None,
         Meta(
             description="Container image for HAProxy 2.6 or newer, with a fixed tag or a digest. "
-            "Default: a long-term support version. With null there is no proxy, and clients "
-            "must use Sentinel (docs/decisions/proxy.md)."
+            "Default: a long-term support version. If set to null, there is no proxy, and "
+            "clients must use Sentinel (docs/decisions/proxy.md)."
         ),
     ] = "haproxy:3.2.19-alpine"
     replicas: Annotated[

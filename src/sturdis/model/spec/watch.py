@@ -24,7 +24,10 @@ class Watch(Section, frozen=True):
     ] = "1m"
     name: Annotated[
         Annotated[str, Meta(pattern=DISPLAY_NAME, max_length=60)] | None,
-        Meta(description="Name for the deployment in alerts. Default none: its address is used."),
+        Meta(
+            description="Name for the deployment in alerts. Default none, so its address is used "
+            "as the name."
+        ),
     ] = None
     url: Annotated[
         Annotated[str, Meta(pattern=WEB_ADDRESS, max_length=2048)] | None,

@@ -77,8 +77,8 @@ def settings(environ: Mapping[str, str]) -> dict[str, str]:
             config.setdefault("account_name", named[1])
     if not re.fullmatch("[a-z0-9]+", account := config.get("account_name", "")):
         raise SettingsError(
-            "the storage account name is missing, or has characters other than lowercase letters "
-            "and digits"
+            "the storage account name is missing, or contains characters other than lowercase "
+            "letters and digits"
         )
     if "endpoint" not in config and (suffix := fields.get("endpointsuffix")):
         config["endpoint"] = check_endpoint("EndpointSuffix", f"https://{account}.blob.{suffix}")

@@ -55,7 +55,7 @@ def _single_match(name: str, seen: Collection[Queue], start_ms: int) -> Queue:
         raise ArchiveError(
             "archive.moment",
             (
-                f"the backup has no queue {shown} since its oldest restore point "
+                f"the backup has no queue {shown} at any time since its oldest restore point "
                 f"({times.shown(start_ms)}), so nothing was restored"
             ),
             why=f"it contains {stored or 'no queues'}",

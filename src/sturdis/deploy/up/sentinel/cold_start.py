@@ -89,7 +89,10 @@ def elect(
     reasons = {
         "it was selected with --promote": promote is not None,
         f"{members.SERVERS[source]} cannot start, so its data was copied": master != source,
-        "no other server has data; later writes that only they had are lost": is_replaced
+        (
+            "no other server has data; any later writes that were stored only on the other servers "
+            "are lost"
+        ): is_replaced
         and [holding.state for holding in holdings].count("empty") == len(holdings) - 1,
         "the previous master contains data from a different deployment": is_replaced
         and named in election.foreign(holdings),

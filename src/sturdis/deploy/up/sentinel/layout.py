@@ -113,8 +113,8 @@ def _require_new(path: Path) -> None:
         raise DataError(
             "data.foreign",
             f"{path / RECORD} is missing or damaged",
-            why="this file records the addresses of the servers and sentinels. Their data is "
-            "still there",
+            why="this file records the addresses of the servers and sentinels. The servers' data "
+            "is still there",
             do="copy the data to a new directory:\n"
             f"  mkdir -m 700 {shell_command(str(new))} && {copied}\n"
             "Then start from the copy, where FILE sets topology: sentinel. The newest data "
