@@ -13,7 +13,7 @@ INCIDENTS = {
     "capped": ("queue.concurrency", "1 of 1 workers have free slots"),
     "manual-limit": ("queue.limited", "rateLimit()"),
     "paused": ("queue.paused", "3 jobs are waiting"),
-    "stranded": ("jobs.stranded", "3 jobs of"),
+    "stranded": ("jobs.stranded", "3 jobs in"),
     "starved": ("jobs.starved", "job 2 for"),
     "hanging": ("jobs.overlong", "1 of 1 active jobs"),
     "long-lock": ("jobs.locked", "lockDuration"),

@@ -443,7 +443,7 @@ def test_example_detects_whether_its_job_is_archived(example, store, tmp_path):
             assert server.call("WAIT", 1, 0) == 1, "an ordinary replica answers"
             told = run_example()
     assert told.returncode != 0
-    assert "not in the archive within 10s" in told.stderr
+    assert "not in the archive within 10 s" in told.stderr
 
 
 def test_archiver_continues_after_its_replica_is_promoted(store, tmp_path):

@@ -142,7 +142,7 @@ def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_p
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
             (note,) = with_deployed_archive(healthy, cluster, spec, None, stateful_set).notes
-    assert note.endswith(f"set archive.store in the spec, then {step}")
+    assert note.endswith(f"set archive.store in sturdis.yaml, then {step}")
 
 
 @pytest.mark.slow

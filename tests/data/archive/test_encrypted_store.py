@@ -210,14 +210,14 @@ def test_rejects_unusable_key_without_printing_it(key, tmp_path):
     (tmp_path / "empty").write_text("# nothing\n")
     file, own = "STURDIS_KEY_FILE", {"STURDIS_KEY": key.secret}
     for environ, why in (
-        ({file: ""}, "it is empty"),
-        ({"STURDIS_KEY": ""}, "it is empty"),
+        ({file: ""}, "the value is empty"),
+        ({"STURDIS_KEY": ""}, "the value is empty"),
         ({file: str(tmp_path / "none")}, "No such file"),
-        ({file: str(tmp_path / "pipe")}, "not a regular file"),
+        ({file: str(tmp_path / "pipe")}, "must be in a regular file"),
         ({file: str(tmp_path / "empty")}, "does not contain a key"),
         ({file: key.secret}, "it is a secret key"),
         ({"STURDIS_KEY": key.public}, "line 1 is a public key"),
-        ({"STURDIS_KEY": f"\n{key.secret[:-1]}"}, "line 2 is something else"),
+        ({"STURDIS_KEY": f"\n{key.secret[:-1]}"}, "line 2 is unrecognized text"),
         ({"STURDIS_KEY": "age-encryption.org/v1\n"}, "itself encrypted"),
         ({"STURDIS_RECIPIENTS": key.public}, "must read its own backup"),
         (own | {"STURDIS_RECIPIENTS": key.secret}, "it is a secret key"),

@@ -231,7 +231,7 @@ def test_shrinkage_means_empty_or_under_half(after, before, expected):
     [
         (("CONFIG", "SET", "min-replicas-max-lag", "10"), "min-replicas-max-lag is 10"),
         (("ACL", "SETUSER", "default", "-config"), "CONFIG GET is refused"),
-        (("REPLICAOF", LOOPBACK, "0"), "it is a replica"),
+        (("REPLICAOF", LOOPBACK, "0"), "the server is a replica"),
     ],
 )
 def test_max_loss_is_refused_unless_the_server_enforces_it(settings, why, server):

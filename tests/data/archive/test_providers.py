@@ -258,7 +258,7 @@ def test_a_profile_names_the_endpoint(tmp_path):
     [
         ({"AWS_PROFILE": "typo"}, "the AWS profile typo does not exist"),
         ({"AWS_PROFILE": "expired"}, "returned no credentials"),
-        ({"AWS_CA_BUNDLE": "/nowhere.pem"}, "/nowhere.pem cannot be read"),
+        ({"AWS_CA_BUNDLE": "/nowhere.pem"}, "cannot read the CA bundle /nowhere.pem"),
     ],
 )
 def test_reports_invalid_settings(environ, why, tmp_path):

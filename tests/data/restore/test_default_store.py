@@ -20,7 +20,7 @@ def assert_asks_for_store(url):
     ):
         answer = sturdis(*words)
         assert error_code(answer) == "archive.none", words
-        assert "STORE" in answer.stderr
+        assert "pass the location that `archive run` writes to" in answer.stderr
 
 
 @pytest.mark.slow

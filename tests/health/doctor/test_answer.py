@@ -227,9 +227,11 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
         check = sturdis("queues", "check", url, cwd=tmp_path, env=environ)
         verify = sturdis("verify", url, "--spec", "sturdis.yaml", "--json", cwd=tmp_path)
         doctor = sturdis("doctor", url, "--json", "--ignore", "workers.nome", cwd=tmp_path)
-    assert (check.returncode, check.stdout.endswith("; 1 accepted\n")) == (0, True), check
+    assert (check.returncode, check.stdout.endswith(" 1 finding was ignored.\n")) == (0, True), (
+        check
+    )
     assert check.stderr == (
-        "note: REDIS_URL is set, but not used: the command line names another target\n"
+        "Note: REDIS_URL is ignored because the command line specifies another server.\n"
     )
     by_id = {one["id"]: one for one in json.loads(verify.stdout)["checks"]}
     assert (verify.returncode, by_id["configuration"]["verdict"]) == (0, "n/a"), verify
@@ -237,4 +239,4 @@ def test_one_spec_accepts_a_dead_letter_queue_for_all_three_commands(tmp_path):
     told = json.loads(doctor.stdout)
     assert (doctor.returncode, told["findings"]) == (0, []), doctor
     assert [one["queue"] for one in told["accepted"][:2]] == ["dead", "dead"]
-    assert 'workers.nome matches no finding; did you mean "workers.none"?' in doctor.stderr
+    assert 'workers.nome does not match any finding. Did you mean "workers.none"?' in doctor.stderr

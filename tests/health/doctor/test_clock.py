@@ -48,7 +48,7 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
             with Link(address) as link:
                 for line in told.splitlines():
                     words = line.partition("    ")[0].split()
-                    link.call(*words[words.index("cli") + 3 :])
+                    link.call(*words[words.index(str(address)) + 1 :])
             assert not unsynced(str(address))
         finally:
             ended.set()

@@ -52,7 +52,7 @@ def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     assert str(base) in found.seen
     answer = sturdis("up", "--data", str(data), "--server", server, *FREE)
     assert (answer.returncode, error_code(answer)) == (11, "data.corrupt")
-    assert f"sturdis repair {data};" in answer.stderr
+    assert f"\n    sturdis repair {data}\n" in answer.stderr
 
 
 @pytest.mark.parametrize(

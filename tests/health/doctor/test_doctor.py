@@ -105,7 +105,7 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     assert {"errors.rising", "memory.used"} <= ids(found)
     full, rising = told(found, "memory.used"), told(found, "errors.rising")
     assert "OOM errors within" in rising.seen
-    held = re.search(r"completed jobs of bull:one: (\d+) take ([\d.]+)Mi", full.seen)
+    held = re.search(r"completed jobs in bull:one: (\d+) take ([\d.]+) MiB", full.seen)
     assert held is not None
     assert float(held[2]) * 2**20 > int(held[1]) * 30_000, "the jobs' data is measured"
     assert "waiting" not in full.do
@@ -247,7 +247,7 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
         (("--data", ".", "redis://127.0.0.1:1"), "both a data directory and a server"),
         (("--data", "/nonexistent"), "the directory /nonexistent does not exist"),
         (("--node-is-off", "n", "redis://127.0.0.1:1"), "requires --context"),
-        (("redis://127.0.0.1:1", "--context", "c"), "two targets are named"),
+        (("redis://127.0.0.1:1", "--context", "c"), "both an address and --context"),
     ],
 )
 def test_rejects_conflicting_options(words, why):

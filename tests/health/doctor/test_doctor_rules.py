@@ -129,7 +129,7 @@ def test_oom_kill_is_reported_for_an_hour():
 
     told = only(sight("2026-11-25T11:30:00Z"))
     assert told.id == "memory.killed"
-    assert "memory limit 1 GiB; maxmemory 644245094 B" in told.seen
+    assert "memory limit 1Gi; maxmemory 644245094 B" in told.seen
     assert ids(sight("2026-11-25T10:30:00Z")) == []
 
 

@@ -99,9 +99,9 @@ def test_watch_obeys_expectations_and_warns_of_misspellings(url, tmp_path):
     with Watcher(TargetRequest(url), None, settings, warnings.append) as watcher:
         told = [notice.finding for _round in range(2) for notice in watcher.round().told]
     assert {finding.queue: finding.id for finding in told if finding.queue} == AMISS
-    assert [warning.rpartition("; ")[2] for warning in warnings] == [
-        'did you mean "maxWait"?',
-        'did you mean "dead"?',
+    assert [warning.rpartition(". ")[2] for warning in warnings] == [
+        'Did you mean "maxWait"?',
+        'Did you mean "dead"?',
     ]
 
 
@@ -111,4 +111,4 @@ def test_combines_local_spec_with_flags(url, tmp_path):
     result = sturdis("doctor", url, "--json", "--expect", "*sleep*:workers=none", cwd=tmp_path)
     queues = {finding["queue"] for finding in json.loads(result.stdout)["findings"]}
     assert queues - {None} == {"unstated", "overslept"}
-    assert 'no such queue; did you mean "unstated"?' in result.stderr
+    assert 'which does not exist. Did you mean "unstated"?' in result.stderr

@@ -72,12 +72,12 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
     run(app, [job(error) for error in errors])
     app.kill()
     show = ("queues", "show", "mails", "--target", url_of(server))
-    assert "not shown: 3 jobs with 2 other errors" in sturdis(*show, cwd=tmp_path).stdout
+    assert "Not shown: 3 jobs with 2 other errors" in sturdis(*show, cwd=tmp_path).stdout
     groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
     assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
     advice = told(examined(server), "jobs.failing").do
     assert "not shown: 21 jobs with 6 other errors" in advice
-    assert groups[0]["retry"] in advice.splitlines()
+    assert groups[0]["retry"].replace(" mails ", " bull:mails ") in advice.splitlines()
     first = 1
     for group in groups:
         before = failed_ids(server)

@@ -42,7 +42,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         assert link.call("EVAL", LARGE, 0, "x" * 20_000) == 1
         wait_until(fault.refuses_writes, "writes to be refused")
 
-        with pytest.raises(TargetError, match="still fails") as full:
+        with pytest.raises(TargetError, match="still cannot write") as full:
             run.heal(url, agree=lambda _plan: pytest.fail("it is not asked"))
         assert full.value.why.startswith("nothing was changed")
         assert rig.info()["aof_rewrites"] == "1"

@@ -97,7 +97,7 @@ def test_failed_fsync_heals_in_ten_seconds_without_loss(tmp_path, server):
 def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
     with on_a_disk_that_fails(tmp_path, server) as sick:
         sick.fall_ill(failures=MANY)
-        with pytest.raises(TargetError, match="still fails") as told:
+        with pytest.raises(TargetError, match="still cannot write") as told:
             run.heal(url_of(sick.server), agree=agreed)
         assert told.value.code == "target.not_healed"
         assert sick.misconf()

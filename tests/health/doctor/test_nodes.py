@@ -86,7 +86,7 @@ def test_node_with_a_responding_pod_cannot_be_declared_off():
     assert told.id == "node.kubelet"
     assert "--node-is-off" not in told.do
     error = refusal(NAMED, seen(node=SILENT, answers=True))
-    assert "answers" in error.why
+    assert "still responds" in error.why
 
 
 def test_node_reporting_not_ready_is_still_on():
@@ -98,7 +98,7 @@ def test_node_reporting_not_ready_is_still_on():
 def test_a_node_that_is_ready_is_not_off():
     error = refusal(NamedNode("node1", node()), HEALTHY)
     assert "Ready" in error.why
-    assert "nothing was changed" in error.why
+    assert "Nothing was changed" in error.why
 
 
 def test_unknown_node_gets_a_suggestion():

@@ -94,9 +94,9 @@ def test_retries_refused_connection(shell, tmp_path):
         (256 * MEBI, None, 256 * MEBI, "its cgroup"),
         ("max", "128Mi", 128 * MEBI, "the container's limit"),
         (UNLIMITED_V1, "128Mi", 128 * MEBI, "the container's limit"),
-        ("", None, 8 << 30, "all memory of the node"),
-        ("max", None, 8 << 30, "all memory of the node"),
-        (16 << 30, None, 8 << 30, "all memory of the node"),
+        ("", None, 8 << 30, "the node's total memory"),
+        ("max", None, 8 << 30, "the node's total memory"),
+        (16 << 30, None, 8 << 30, "the node's total memory"),
     ],
 )
 def test_smallest_limit_wins_and_names_its_source(shown, asked, limit, by):
@@ -114,7 +114,7 @@ def test_reports_facts_that_the_container_hides():
 
 def test_failed_container_read_is_unseen_with_its_error():
     found = kubernetes_pod.read(ProgramResult(127, b"", b"sh: not found\n"), pod(), "redis")
-    assert found == Unseen("the container's sh: sh: not found")
+    assert found == Unseen("the shell in the container failed: sh: not found")
 
 
 @pytest.mark.parametrize(

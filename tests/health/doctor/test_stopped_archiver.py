@@ -51,9 +51,9 @@ def held(tmp_path):
 @pytest.mark.parametrize(
     ("state", "what", "do"),
     [
-        (NO_IMAGE, "absent:1 of container archive cannot be pulled", "tools.image"),
-        (NO_SECRET, "container archive cannot be created", "Secret that is missing"),
-        (RUNNING, "waits for what its archive has", "-c restore"),
+        (NO_IMAGE, "cannot pull the image absent:1 for container archive", "tools.image"),
+        (NO_SECRET, "cannot create container archive", "create the missing Secret"),
+        (RUNNING, "is waiting for data from the backup", "-c restore"),
     ],
 )
 def test_the_newest_archiver_explains_what_an_empty_volume_waits_for(state, what, do, held):

@@ -21,8 +21,9 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
     with start_server(tmp_path) as server:
         url = url_of(server)
         env = {**os.environ, "REDIS_URL": url}
-        named = f"server   {url} (from REDIS_URL)"
-        assert named in sturdis("verify", "--write", env=env).stderr
+        described = f"{url} (from REDIS_URL)"
+        assert f"server   {described}" in sturdis("verify", "--write", env=env).stderr
+        named = f"Server: {described}"
         on = sturdis("doctor", "--append-only", "--yes", env=env)
         assert named in on.stderr
         fill_with_completed_jobs(server)

@@ -85,7 +85,8 @@ def test_open_port_warns_with_a_fix():
     [
         (
             with_pod(container(state={"waiting": {"reason": "ImagePullBackOff", "message": "no"}})),
-            "cluster.pod", Verdict.FAIL, "redis:8.2.10 of container redis cannot be pulled: no",
+            "cluster.pod", Verdict.FAIL,
+            "cannot pull the image redis:8.2.10 for container redis: no",
         ),
         (
             with_pod(

@@ -248,12 +248,14 @@ def test_billed_run_announces_its_cost_and_stays_below_it(tmp_path):
             proxy.commands.clear()
             words = {"queues export": ("-o", "jobs"), "queues clean": ("--keep", "1m", "--yes")}
             answer = sturdis(*verb.split(), proxy.url, *words.get(verb, ()), cwd=tmp_path)
-            (said,) = re.findall(r"cost +Upstash .* about ([\d,]+), plus", answer.stderr)
+            (said,) = re.findall(
+                r"Upstash may bill .* about ([\d,]+) commands, plus", answer.stderr
+            )
             sent[verb] = len(proxy.commands)
             assert sent[verb] <= int(said.replace(",", "")) + cost.COSTS[verb].per_queue, verb
         add_jobs(own, "mails", completed=600)
         proxy.info, proxy.commands = {}, []
-        assert "cost" not in sturdis("verify", proxy.url).stderr
+        assert "may bill" not in sturdis("verify", proxy.url).stderr
         assert len(proxy.commands) > 2 * sent["verify"]
 
 

@@ -68,8 +68,8 @@ def test_a_version_newer_than_the_tables_passes_and_says_so(release):
 def test_a_newer_version_lists_the_data_loss_bug_that_no_known_version_fixes():
     _version, of_redis = judged(servers.parse_release("redis 99.0.0"))
     _version, of_valkey = judged(servers.parse_release("valkey 99.0.0"))
-    assert "cuts a transaction short" in of_redis.seen
-    assert "cuts a transaction short" not in of_valkey.seen
+    assert "interrupts a transaction" in of_redis.seen
+    assert "interrupts a transaction" not in of_valkey.seen
 
 
 @pytest.mark.slow

@@ -213,7 +213,7 @@ def test_maxclients_is_a_critical_finding(server):
     with Link(Address(LOOPBACK, server.port)) as application:
         application.call("CONFIG", "SET", "maxclients", 1)
         answer = sturdis("doctor", url_of(server), "--json")
-        assert "maxclients is reached" in sturdis("verify", url_of(server)).stderr
+        assert "its connection limit (maxclients)" in sturdis("verify", url_of(server)).stderr
         application.call("CONFIG", "SET", "maxclients", 100)
     (found,) = json.loads(answer.stdout)["findings"]
     assert (answer.returncode, found["id"], found["severity"]) == (1, "clients", "critical")

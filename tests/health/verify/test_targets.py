@@ -354,7 +354,8 @@ def test_a_stopped_server_is_silent(tmp_path):
 def test_missing_target_gets_a_hint():
     answer = sturdis("verify")
     assert (answer.returncode, error_code(answer)) == (13, "target.none")
-    assert "sturdis up" in answer.stderr
+    assert "set REDIS_URL" in answer.stderr
+    assert "\n    sturdis verify redis://localhost:6379\n" in answer.stderr
 
 
 @pytest.mark.slow

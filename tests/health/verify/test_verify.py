@@ -109,7 +109,7 @@ def test_hanging_job_is_reported_and_cleaned_up(tmp_path):
     with start_server(tmp_path) as server:
         server.call("CLIENT", "PAUSE", 7000, "WRITE")
         seen = bullmq_job.run(Address("127.0.0.1", server.port), "sturdis:verify:test")
-        assert seen == Refused("the job was not completed within 5s")
+        assert seen == Refused("the job did not complete within 5s")
         wait_until(lambda: server.call("DBSIZE") == 0, "an empty server")
 
 

@@ -97,7 +97,7 @@ def test_denied_events_fall_back_to_examining_every_queue(link, tmp_path):
         link.call("ACL", "SETUSER", "default", "-xread")
         view = watcher.round()
     assert not view.activity["bull:mails"].is_complete
-    assert any("XREAD is refused" in reason for reason in view.unseen)
+    assert any("the server rejected XREAD" in reason for reason in view.unseen)
 
 
 @pytest.mark.slow

@@ -177,5 +177,6 @@ def test_test_message_also_tries_the_heartbeat(answer, status):
 
 def test_a_misspelled_option_is_named_and_its_value_is_not():
     answer = sturdis("watch", "redis://127.0.0.1:1", "--notfy", "http://127.0.0.1:1/s3cret")
-    assert "--notify" in answer.stderr.splitlines()[0]
+    assert "--notfy" in answer.stderr.splitlines()[0]
+    assert "did you mean --notify?" in answer.stderr
     assert "s3cret" not in answer.stderr

@@ -415,7 +415,7 @@ def test_unreadable_history_still_shows_findings(tmp_path):
     (tmp_path / "history.db").write_text("not a database" * 100)
     page = content.page(View("t", 60, NOW, findings=[problem()]), history, time.time(), Choice())
     assert "it is stuck" in page
-    assert "cannot be used" in page
+    assert "cannot use the history" in page
 
 
 @pytest.mark.pure
