@@ -213,7 +213,7 @@ def test_foreign_service_is_not_redirected_to_an_empty_server(applying):
     name = applying.kubectl("get", "pods", "-l", "app=redis", "-o", "name").strip()
     error = applying.refused("--adopt")
     assert error["code"] == "cluster.foreign"
-    assert error["what"].startswith("service/redis ")
+    assert error["what"].startswith("cannot adopt service/redis,")
     assert name.removeprefix("pod/") in error["why"]
     assert applying.get("service", "redis")["spec"]["selector"] == {"app": "redis"}
 

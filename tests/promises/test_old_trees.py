@@ -39,11 +39,11 @@ def append(path, text):
 
 @pytest.mark.parametrize("options", [(), ("--check",), ("--helm",), ("--env", "stage")])
 def test_render_warns_that_the_policy_gets_narrower(build, options):
-    warnings = build.run(*RENDER, *options, statuses=(0, 1)).stderr.splitlines()
-    clients, metrics = (line for line in warnings if "gets narrower" in line)
-    assert "from every namespace, and will admit them only from queues;" in clients
+    warnings = build.run(*RENDER, *options, statuses=(0, 1)).stderr.split("warning: ")
+    clients, metrics = (warning for warning in warnings if "becomes stricter" in warning)
+    assert "from every namespace, and will only allow them from queues\n" in clients
     assert "access.clientNamespaces" in clients
-    assert "only pods labelled app.kubernetes.io/name=prometheus" in metrics
+    assert "only pods labeled app.kubernetes.io/name=prometheus" in metrics
 
 
 def test_the_warnings_are_in_the_json_until_the_policy_is_replaced(build):
@@ -58,7 +58,7 @@ def test_a_policy_of_one_environment_is_noticed(build):
     spec.write_text(spec.read_text().replace(", networkPolicy: true", ""))
     append(spec, "environments: {prod: {access: {networkPolicy: true, clientNamespaces: [shop]}}}")
     clients, _metrics = build.json(*RENDER, "--check", statuses=(1,))["warnings"]
-    assert "only from queues, shop;" in clients
+    assert "only allow them from queues, shop\n" in clients
 
 
 def test_apply_warns_of_an_old_policy_only():

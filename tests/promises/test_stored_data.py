@@ -180,7 +180,7 @@ def test_the_marker_of_a_migration_is_respected(stored):
             client.set("sturdis:migrate", marker)
         servers = ("--from", old["REDIS_URL"], "--to", new["REDIS_URL"])
         refusal = stored.attempt("migrate", *servers, "--dry-run").stderr
-    if f"is being moved to {json.loads(marker)['target']}" not in refusal:
+    if f"is already being migrated to {json.loads(marker)['target']}" not in refusal:
         stored.fail(f"migrate overlooks the unfinished migration: {refusal}")
 
 

@@ -146,7 +146,7 @@ def error_code(answer: subprocess.CompletedProcess[str]) -> str:
 
     Warnings may stand before it, and on a slow machine what it waits for.
     """
-    before = ("sturdis: loading", "server   ", "Server: ")
+    before = ("sturdis: loading", "Server: ")
     lines = re.sub(r"(?m)^warning: .*\n(?:  .*\n)*", "", answer.stderr).splitlines()
     head, *rest = (line for line in lines if not line.startswith(before))
     assert any(line.startswith("  Reason: ") for line in rest), answer.stderr

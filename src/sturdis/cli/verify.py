@@ -145,7 +145,7 @@ def _write_error(output: Output, junit: str | None, error: SturdisError) -> None
 def _announce(output: Output, server: str, *, asks: bool) -> None:
     """Print which server is about to be changed. With `--json`, only before a question."""
     if asks or not output.json:
-        output.aside(f"server   {server}")
+        output.aside(f"Server: {server}")
 
 
 class _DryRunError(Exception):

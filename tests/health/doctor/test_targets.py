@@ -22,7 +22,7 @@ def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
         url = url_of(server)
         env = {**os.environ, "REDIS_URL": url}
         described = f"{url} (from REDIS_URL)"
-        assert f"server   {described}" in sturdis("verify", "--write", env=env).stderr
+        assert f"Server: {described}" in sturdis("verify", "--write", env=env).stderr
         named = f"Server: {described}"
         on = sturdis("doctor", "--append-only", "--yes", env=env)
         assert named in on.stderr

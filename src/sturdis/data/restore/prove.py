@@ -136,7 +136,7 @@ def restore_and_compare(
             return compare(live, scratch.link, restoring.store), restoring.selection.snapshot
     except ArchiveError as error:
         if advice := record_failure(live, open_store(address), error):
-            error.do = f"{advice}. To restore: {error.do}"
+            error.do = f"{advice}\nTo restore in the meantime, {error.do}"
         raise
 
 
