@@ -22,7 +22,7 @@ def seen_on_a_terminal(*arguments: str) -> str:
     """Return what one command of Sturdis prints on a terminal, with its colours."""
     leader, follower = pty.openpty()
     command = [sys.executable, "-m", "sturdis", *arguments]
-    environ = {**os.environ, "COLUMNS": str(WIDTH)}
+    environ = {**os.environ, "COLUMNS": str(WIDTH), "STURDIS_COMMAND": "sturdis"}
     with subprocess.Popen(
         command, stdout=follower, stderr=subprocess.DEVNULL, env=environ
     ) as process:
