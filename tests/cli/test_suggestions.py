@@ -60,11 +60,19 @@ def test_a_lone_word_that_is_no_host_keeps_its_code_and_gets_a_suggestion(capsys
     assert "\n  sturdis queues show mails.invalid\n" in error["do"]
 
 
+@pytest.mark.pure
+@pytest.mark.parametrize("word", ["localhost:1", "1"])
+def test_a_word_with_a_port_is_still_an_address(capsys, word):
+    error = refusal(capsys, f"queues {word}")
+    assert error["code"] == "target.unreachable"
+    assert error["what"].endswith(" redis://localhost:1")
+
+
 @pytest.mark.tier("embedded")
 def test_addresses_after_queues_still_work(tmp_path):
     with start_server(tmp_path) as server:
         url, port = url_of(server), server.port
-        lines = (url, f"localhost:{port}", f"127.0.0.1:{port}", str(port), f"ls {url}", f"{url} ls")
+        lines = (url, f"127.0.0.1:{port}", f"ls {url}", f"{url} ls")
         for line in lines:
             listed = sturdis("queues", "--json", *line.split())
             assert json.loads(listed.stdout)["target"].endswith(f":{port}"), line

@@ -68,4 +68,4 @@ def test_invalid_counts_have_no_bound(seen, trials):
 
 @given(st.floats(0, 1))
 def test_printed_bound_is_rounded_up(share):
-    assert float(tables.percent(share).removesuffix(" %")) >= share * 100 - 1e-9
+    assert float(tables.percent(share).removesuffix("%")) >= share * 100 - 1e-9

@@ -52,7 +52,7 @@ def test_the_server_is_emptied_first_only_if_both_do_not_fit(live, maxmemory, em
 
 @pytest.mark.parametrize(
     ("restored", "databases", "said"),
-    [(contents({0}), 1, "unused one"), (contents({20}), 16, "20"), (contents({0}, 101), 16, "100")],
+    [(contents({0}), 1, "0 unused"), (contents({20}), 16, "20"), (contents({0}, 101), 16, "100")],
 )
 def test_rejects_data_that_does_not_fit(restored, databases, said):
     with pytest.raises(TargetError) as refused:
