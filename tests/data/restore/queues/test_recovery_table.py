@@ -270,7 +270,7 @@ def test_a_name_is_looked_up_in_the_store_whatever_its_prefix(newest, tmp_path, 
         unknown = backup.restore("--queue", "biling", status=19).stderr
         assert "did you mean {app}:billing" in unknown
         assert re.search(
-            r"no queue biling since its oldest restore point \(\d{4}-\d\d-\d\d", unknown
+            r"no queue biling at any time since its oldest restore point \(\d{4}-\d\d-\d\d", unknown
         )
         assert "one:twice" in backup.restore("--queue", "twice", status=2).stderr
         backup.restore("--queue", "billing", "--to", since)
