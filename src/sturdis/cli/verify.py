@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@spec_option("that of the running `up`; with --context, ./sturdis.yaml")
+@spec_option("the local server's config; with --context, ./sturdis.yaml")
 @click.option(
     "--metrics",
     "metrics_url",

@@ -118,7 +118,7 @@ def _web_address(_ctx: click.Context, _parameter: click.Parameter, url: str | No
     metavar="DIR",
     help="Directory for the watcher's state and history.",
 )
-@spec_option("that of the running up")
+@spec_option("the local server's config")
 @cluster_options
 @reach_options
 @as_place

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 
 @click.command(cls=TargetCommand)
-@spec_option("that of the running up")
+@spec_option("the local server's config")
 @click.option(
     "--logs",
     metavar="FILE",
