@@ -10,33 +10,39 @@ from dataclasses import replace
 
 from sturdis.model import address
 from sturdis.model.commands import Commands
+from sturdis.text.pasteable import COMMAND_INDENT
 
 MAY_EMPTY = "(this may empty the server)"
 
 SAVE = (
-    "before a step that may empty the server, stop producers and workers, and save the jobs in a "
-    "new file; do not go on if that fails:"
+    "Before any step that may empty the server, stop your producers and workers, and save the jobs "
+    "to a new file. Do not continue if this fails:"
 )
 SO_SAVE = (
-    "That may empty the server, so first stop producers and workers, and save the jobs; do not go "
-    "on if that fails:"
+    "That may empty the server, so stop your producers and workers and save the jobs first. Do not "
+    "continue if this fails:"
 )
-BRING_BACK = "if they are gone afterwards, restore them before you start the application again:"
+BRING_BACK = "If the jobs are gone afterwards, restore them before you start your application:"
 
 BEFORE_A_RESTART = (
-    "restore them before you restart the application: one that starts without its jobs may give "
-    "them up for good, as n8n does"
+    "restore them before you restart your application. Some applications, such as n8n, "
+    "permanently discard work whose jobs are missing at startup"
 )
-RESTORE_FIRST = f"if jobs are gone and you have a backup, {BEFORE_A_RESTART}"
+RESTORE_FIRST = f"if jobs are missing and you have a backup, {BEFORE_A_RESTART}"
 
 _RESTARTS_CLIENTS = re.compile(
-    r"\b(?:re)?start (?:the |its |that )?(?:application|producers|workers)"
+    r"\b(?:re)?start (?:the |its |that |your |a )?(?:application|producer|worker)", re.IGNORECASE
 )
 
 
 def may_empty(step: str) -> str:
-    """Mark a step of advice as one after which the server may be empty."""
-    return f"{step} {MAY_EMPTY}"
+    """Mark a step of advice as one after which the server may be empty.
+
+    The mark ends the step's first line, so that it never becomes part of a command below.
+    """
+    first, line_break, rest = step.partition("\n")
+    colon = ":" if first.endswith(":") else ""
+    return f"{first.removesuffix(':')} {MAY_EMPTY}{colon}{line_break}{rest}"
 
 
 def saving_first(do: str, commands: Commands) -> str:
@@ -50,9 +56,11 @@ def saving_first(do: str, commands: Commands) -> str:
         return do
     # All databases are at risk, so the export must not name one.
     commands = replace(commands, address=commands.address and address.covering(commands.address))
-    export = commands.sturdis("queues export", "--output", commands.saved_jobs)
-    restore = commands.sturdis("queues restore", commands.saved_jobs)
+    export = COMMAND_INDENT + commands.sturdis("queues export", "--output", commands.saved_jobs)
+    restore = COMMAND_INDENT + commands.sturdis("queues restore", commands.saved_jobs)
     start, end = risky[0], risky[-1] + 1
+    while end < len(lines) and lines[end].startswith(COMMAND_INDENT):
+        end += 1  # the commands of the last risky step
     steps = (*lines[:start], SAVE, export, *lines[start:end], BRING_BACK, restore, *lines[end:])
     return "\n".join(steps)
 

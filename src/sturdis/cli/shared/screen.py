@@ -20,7 +20,7 @@ GAP = 2
 
 DRY_RUN = "Dry run: nothing was changed."
 
-_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red", "jobs": "red"}
+_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red", "jobs": "red", "pass": "green"}
 
 
 def sections(*parts: str) -> str:
@@ -103,6 +103,34 @@ def problem(
         rows += _wrap(reason, f"{INDENT}Reason: ", 2 * INDENT, stream)
     if fix:
         rows.append(advice(fix, "Fix:", INDENT, stream))
+    return "\n".join(rows)
+
+
+def finding(
+    label: str, code: str, title: str, *, seen: str = "", why: str = "", fix: str = ""
+) -> str:
+    """Return a finding of `doctor`, or the result of a check of `verify`.
+
+    Args:
+        label: Its severity or verdict, such as "critical" or "warn".
+        code: The id to look it up by.
+        title: What is wrong, after the queue's name if it is about one.
+        seen: The evidence. Several lines are a list or a quoted log.
+        why: Sentences on the cause and the effect. A line that begins with "- " is a list item.
+        fix: What to do, in the form that `pasteable.advice_lines` describes.
+    """
+    head = paint(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
+    rows = _wrap(title, f"{head} ", INDENT)
+    if seen:
+        evidence = seen if "\n" in seen else with_period(seen)
+        rows += _wrap(evidence, f"{INDENT}Observed: ", 2 * INDENT)
+    for line in why.split("\n") if why else ():
+        if line.startswith("- "):
+            rows.append(bullets([line.removeprefix("- ")], 2 * INDENT))
+        else:
+            rows.append(paragraph(line, INDENT))
+    if fix:
+        rows.append(advice(fix, "Fix:", INDENT))
     return "\n".join(rows)
 
 

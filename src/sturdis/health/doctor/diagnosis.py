@@ -42,8 +42,11 @@ HIDES_TROUBLE = frozenset(
 )
 """The ids of the gaps behind which jobs may be stuck."""
 
-OTHERWISE = "if that is not the cause:"
-"""The line of `Diagnosis.do` after which the steps for less likely causes follow."""
+LESS_LIKELY = "Less likely causes:"
+"""The line of `Diagnosis.why` after which the causes follow that the evidence does not favor."""
+
+OTHERWISE = "If that does not help:"
+"""The line of `Diagnosis.do` after which the steps for the other causes follow."""
 
 
 class BackedUpLoss(Struct, frozen=True):
@@ -105,11 +108,13 @@ class Diagnosis(Struct, frozen=True):
         return self.severity is Severity.CRITICAL
 
     def in_brief(self) -> "Diagnosis":
-        """Return a copy with only the likeliest cause, and its cure."""
-        cure = self.do.partition(f"\n{OTHERWISE}\n")[0]
-        if MAY_EMPTY in cure:  # the restore follows the last risky step
-            cure = self.do
-        return replace(self, why=self.why.partition("\n")[0], do=cure)
+        """Return a copy without the less likely causes and their fixes, if it has any."""
+        why, has_others, _others = self.why.partition(f"\n{LESS_LIKELY}\n")
+        if not has_others:
+            return self
+        fix = self.do.partition(f"\n{OTHERWISE}\n")[0]
+        # The restore follows the last step that may empty the server.
+        return replace(self, why=why, do=self.do if MAY_EMPTY in fix else fix)
 
     @property
     def place(self) -> str:

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.diagnosis import LESS_LIKELY, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
@@ -61,6 +61,14 @@ def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
 
 
 def possible(causes: Iterable[str]) -> str:
-    """Return the first cause as the likeliest, and the others on a line of their own."""
-    likeliest, *others = causes
-    return f"Likeliest cause: {likeliest}." + f"\nOther causes: {'; '.join(others)}." * bool(others)
+    """Return causes that the evidence cannot tell apart. All of them are always shown."""
+    first, *others = causes
+    if not others:
+        return f"Possible cause: {first}."
+    return "\n".join(("Possible causes:", *(f"- {cause}" for cause in (first, *others))))
+
+
+def likely(cause: str, others: Iterable[str] = ()) -> str:
+    """Return a cause that some evidence favors. Only `--verbose` shows the others."""
+    rest = [f"- {other}" for other in others]
+    return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY, *rest] if rest else ())))

@@ -30,6 +30,7 @@ from sturdis.health.verify.checks.settings import (
     wrote_snapshot,
 )
 from sturdis.model.facts import Machine, NotVisible, ServerFacts, Unseen
+from sturdis.model.precautions import may_empty
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.pod_scripts import IN_A_POD
 from sturdis.model.report import Severity, Verdict
@@ -38,6 +39,8 @@ from sturdis.model.spec import Spec
 
 def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
+    if _is_directory_deleted(facts):
+        return _deleted_directory()
     folder = facts.commands.redis("config", "get", "dir")
     all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
     sharing = rivals(facts)
@@ -55,6 +58,25 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     if isinstance(all_neighbours, NotVisible):
         return not_applicable(all_neighbours.reason, f"as root, {facts.commands.sturdis('verify')}")
     return passed("no other server writes its files")
+
+
+def _is_directory_deleted(facts: ServerFacts) -> bool:
+    """Return whether `dir` is empty. Redis answers with getcwd(), which fails after a deletion."""
+    # In Dragonfly, an empty `dir` is the default.
+    if not isinstance(facts.config, Mapping) or is_dragonfly(facts) or hidden_settings(facts):
+        return False
+    return facts.config.get("dir") == ""
+
+
+def _deleted_directory() -> Judgement:
+    restart = may_empty("Create the data directory again, and restart the server")
+    return failed(
+        "CONFIG GET dir returns an empty value",
+        f"do not restart the server until the jobs are saved\n{restart}",
+        problem="the server's data directory was deleted",
+        why="The jobs now exist only in memory, so the next restart loses all of them. The running "
+        "server cannot write to the directory, even if you create it again.",
+    )
 
 
 def _require_folder(facts: ServerFacts) -> None:
