@@ -18,7 +18,7 @@ from sturdis.health.doctor.judge.workers import (
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting, printable
+from sturdis.text.units import capitalized, counted, lasting, printable
 
 LOCK_SECONDS = 120
 """A lock with a longer TTL delays the recovery of its job enough to be reported."""
@@ -48,19 +48,19 @@ def _stalled(
     if not (ids := queue.before.unlocked & queue.after.unlocked):
         return
     evidence = (
-        f"{queue.name}: {len(ids)} of {len(queue.after.active or ())} active jobs have no lock: "
-        f"{some(ids)}"
+        f"{queue.name}: no lock on {len(ids)} of "
+        f"{counted(len(queue.after.active or ()), 'active job')} ({some(ids)})"
     )
     severity, why, do = _recovery(queue, activity, commands)
-    causes = ["their worker stopped", "it lost its connection"]
+    causes = ["the worker stopped", "the worker lost its connection"]
     if activity.workers_of(queue.queue) or activity.has_unnamed_clients:
-        causes.append("its event loop is blocked")
+        causes.append("the worker's event loop is blocked")
     yield Diagnosis(
         "jobs.stalled",
         severity,
         "active jobs have lost their lock",
         evidence,
-        f"{why} {possible(causes)}",
+        f"{why}\n{possible(causes)}",
         NOT_NOW if memory.is_full(activity) else do,
         now=True,
     )
@@ -75,65 +75,74 @@ def _unattended(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     active = set(queue.before.active or ()) & set(queue.after.active or ())
     if locked := active - queue.after.unlocked:
         yield (
-            f"{queue.name}: {jobs_are(len(locked))} active, but no worker of this queue was seen. "
-            "If it was killed, start one. Such jobs stall when their locks expire, and then run "
-            "again or fail, as maxStalledCount says (in n8n they fail)"
+            f"{queue.name}: {jobs_are(len(locked))} active, but no worker was found for this "
+            "queue. If the worker was killed, start a new one. Active jobs stall when their "
+            "locks expire. They then run again or fail, depending on maxStalledCount (in n8n, "
+            "they fail)"
         )
 
 
 def _recovery(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> tuple[Severity, str, str]:
-    """Return whether anybody will recover a queue's stalled jobs: severity, reason and advice."""
+    """Return whether a worker will recover the stalled jobs: severity, reason and advice."""
     workers, mark = activity.workers_of(queue.queue), queue.standstill.checked
     library = library_of(queue, activity)
     oldest = max((math.inf if worker.age is None else worker.age for worker in workers), default=0)
     if mark is not None and mark > LOCK_SECONDS:
         when = "never expires" if mark == math.inf else f"expires in {lasting(mark)}"
-        why = f"No worker checks for stalled jobs while the last check's mark exists; it {when}."
+        why = (
+            "Workers skip the check for stalled jobs while the queue's stalled-check key exists, "
+            f"and that key {when}."
+        )
         unmark = on_key(commands, queue.queue, "del", "stalled-check")
         lower = library.change("stalled_interval")
-        do = f"{unmark}    allows the next check; then restart the workers\n{lower}"
+        do = (
+            f"delete the key to allow the next check:\n  {unmark}\n"
+            f"Then restart the workers\n{capitalized(lower)}"
+        )
         return Severity.SERIOUS, why, do
     if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
         why, do = _checks_are_off(queue, library)
         if oldest <= CHECK_SECONDS:  # their first check may have met a predecessor's mark
-            why = f"The workers are new, and may still recover them. Otherwise: {why}"
-            do = f"wait a minute; if the jobs still have no lock, {do}"
+            why = f"The workers have just started and may still recover these jobs. {why}"
+            do = f"wait a minute. If the jobs still have no lock, {do}"
         return Severity.SERIOUS, why, do
     worked = queue.history.last_work if queue.history else None
     has_fetched = any(worker.has_fetched for worker in workers) or (worked or math.inf) < oldest - 1
     if workers and not has_fetched and queue.has_lost_its_mark:
         why = (
-            "Workers have connected, but have neither asked for a job nor checked for stalled "
-            "ones. Their other connection may hang, as after a lost node."
+            "Workers are connected, but they have not requested a job or checked for stalled "
+            "jobs. Their second Redis connection may be hanging, which can happen after a node "
+            "fails."
         )
-        return Severity.SERIOUS, why, "unless they have only just started, restart the workers"
+        return Severity.SERIOUS, why, "restart the workers, unless they have only just started"
     if workers or (mark is not None and activity.has_unnamed_clients):
         why = (
-            f"A worker finds them within two checks ({CHECK_SECONDS}s each). It runs them "
-            "again, or fails those that exceed its maxStalledCount: at the second stall by "
-            "default, and at the first if that is 0, as in n8n. With removeOnFail they are then "
-            "gone."
+            f"A worker detects stalled jobs within two checks ({CHECK_SECONDS}s apart) and runs "
+            "them again. Jobs that exceed maxStalledCount fail instead. By default that happens "
+            "on the second stall, or on the first if maxStalledCount is 0, as in n8n. With "
+            "removeOnFail, those failed jobs are deleted."
         )
         show = queue_task(commands, "show", queue.queue)
-        return Severity.MINOR, why, f"wait a minute; then {show}"
-    why = "Only a worker of the queue recovers them, and none is connected."
-    return Severity.CRITICAL, why, "start a worker of this queue"
+        return Severity.MINOR, why, f"wait a minute, then check the queue again:\n  {show}"
+    why = "Only a worker can recover stalled jobs, and no worker is connected to this queue."
+    return Severity.CRITICAL, why, "start a worker for this queue"
 
 
 def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
     """Return the cause and the advice for idle workers that never check for stalled jobs."""
-    why = "Workers are connected, but none checks for stalled jobs"
+    why = "Workers are connected, but they are not checking for stalled jobs"
     if library.client == "python":
         return f"{why}.", "restart the workers"
     if library.client == "bull":
-        why += ": their settings.stalledInterval may be 0."
+        why += ". Their settings.stalledInterval option may be 0."
         return why, library.change("stalled_interval")
-    why, do = f"{why}: they have skipStalledCheck", "run a worker without skipStalledCheck"
+    why += ". They have the skipStalledCheck option enabled"
+    do = "run at least one worker without skipStalledCheck"
     if queue.after.major <= 1:
-        why += ", or are of BullMQ 1, where only a QueueScheduler checks"
-        do += "; with BullMQ 1, run a QueueScheduler"
+        why += ", or they use BullMQ 1, where only a QueueScheduler runs this check"
+        do += ". If you use BullMQ 1, run a QueueScheduler"
     return f"{why}.", do
 
 
@@ -165,7 +174,7 @@ def _locked(
     if not jobs:
         return
     longest = max(job.lock or 0 for job in jobs)
-    until = "for ever" if longest == math.inf else f"for up to {lasting(longest)} more"
+    until = "with no expiry" if longest == math.inf else f"for up to another {lasting(longest)}"
     evidence = (
         f"{queue.name}: {jobs_are(len(jobs))} locked {until} ({some(job.id for job in jobs)})"
     )
@@ -173,22 +182,26 @@ def _locked(
     unlock = commands.redis("del", *locks, db=queue.queue.db)
     if not is_clear:
         yield (
-            f"{evidence}, and no worker's connection is older than that. If the worker that "
-            f"fetched them has been replaced, {unlock}    lets them run again; otherwise they run "
-            "twice"
+            f"{evidence}. No worker connection is older than these locks, so the worker that "
+            "picked up the jobs may have been replaced. Only if that worker is gone, delete the "
+            "locks so that the jobs can run again (otherwise they will run twice):\n"
+            f"  {unlock}"
         )
         return
     lower = library_of(queue, activity).change("shorter_lock")
-    newer = "every connected worker came after they were fetched"
+    newer = "Every current worker connected after these jobs were picked up"
     yield Diagnosis(
         "jobs.locked",
         Severity.SERIOUS,
-        "active jobs are locked by a worker that seems to be gone",
-        f"{evidence}; {newer if named else 'no worker is connected'}",
-        "A job only counts as stalled when its lock has expired, so a long lockDuration delays "
-        "the recovery after a crash or restart. A worker that only reconnected looks the same.",
-        f"{unlock}    lets a worker run them again; only if theirs is gone, or they run twice\n"
-        f"{lower}",
+        "active jobs are locked by a worker that appears to be gone",
+        f"{evidence}. {newer if named else 'No worker is connected'}",
+        "A job is not considered stalled until its lock expires, so a long lockDuration delays "
+        "recovery after a crash or restart. Sturdis cannot tell a replaced worker from a "
+        "worker that only reconnected.",
+        "only if the original worker is gone, delete the locks so that another worker can run "
+        "the jobs (otherwise they will run twice):\n"
+        f"  {unlock}\n"
+        f"{capitalized(lower)}",
         since=since(activity, max(job.started or 0 for job in jobs) or None),
     )
 
@@ -201,18 +214,22 @@ def _postponed(
         return
     years = min(job.due or 0 for job in jobs) / (365 * 86_400)
     promote = queue_task(commands, "promote", queue.queue, jobs[0].id)
-    fix = "pass the milliseconds from now as delay"
+    fix = "pass the delay in milliseconds from now, not as a timestamp"
     if library_of(queue, activity).is_node_bullmq:
-        fix = "pass delay: time - Date.now(), and call job.changeDelay() for these"
+        fix = (
+            "pass `delay: time - Date.now()` when you add a job, and call job.changeDelay() on "
+            "the existing jobs"
+        )
     yield Diagnosis(
         "jobs.postponed",
         Severity.SERIOUS,
         "delayed jobs are due decades from now",
-        f"{queue.name}: {len(jobs)} of {len(history.delayed)} sampled delayed jobs are due in "
-        f"{years:.0f} years or later: {some(job.id for job in jobs)}",
-        "delay is in milliseconds from now. A timestamp in its place adds the time since 1970; "
-        "jobs that are parked until they are promoted look the same.",
-        f"{promote}    runs the first one now\n{fix}",
+        f"{queue.name}: {len(jobs)} of {counted(len(history.delayed), 'sampled delayed job')} "
+        f"will not run for at least {years:.0f} years ({some(job.id for job in jobs)})",
+        "The delay option is a number of milliseconds from now. Passing a timestamp instead "
+        "delays the job by the time elapsed since 1970. This is not a problem if you use a "
+        "very long delay on purpose, to hold jobs until you promote them.",
+        f"{fix}\nTo run the first of these jobs now, promote it:\n  {promote}",
         since=since(activity, max(job.added or 0 for job in jobs) or None),
     )
 
@@ -223,8 +240,12 @@ def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterat
     by_producer = [job.added for job in jobs if not job.is_scheduled]
     by_worker = [history.checked, *(job.started for job in jobs)]
     for who, ages, effect in (
-        ("producer", by_producer, "Its delayed jobs start that much too late"),
-        ("worker", by_worker, "It starts delayed and scheduled jobs that much too early"),
+        ("producer", by_producer, "That producer's delayed jobs start late by the same amount"),
+        (
+            "worker",
+            by_worker,
+            "That worker starts delayed and scheduled jobs early by the same amount",
+        ),
     ):
         ahead = -min((age for age in ages if age is not None), default=0)
         if ahead > CLOCK_SECONDS:
@@ -232,10 +253,11 @@ def _future(queue: QueueSamples, history: History, commands: Commands) -> Iterat
                 "clients.clock",
                 Severity.MINOR,
                 f"a {who}'s clock is ahead of the server's",
-                f"{queue.name}: a {who} wrote a time that is {lasting(ahead)} in the future",
-                f"{effect}, unless it is the server's clock that is wrong.",
-                "synchronize the clocks of producers, workers and server (NTP)\n"
-                f"{commands.redis('time')}    shows the server's",
+                f"{queue.name}: a {who} wrote a timestamp that is {lasting(ahead)} in the future",
+                f"{effect}, unless the server's clock is wrong instead.",
+                "synchronize the clocks of your producers, workers and Redis server with NTP\n"
+                "Check the server's clock:\n"
+                f"  {commands.redis('time')}",
                 now=True,
             )
 
@@ -248,10 +270,13 @@ def _expiring(queue: QueueSamples, history: History, commands: Commands) -> Iter
     yield Diagnosis(
         "jobs.expiring",
         Severity.SERIOUS,
-        "the data of unfinished jobs will expire",
-        f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled jobs have a TTL, job "
-        f"{printable(first.id)} one of {lasting(first.expiry or 0)}",
-        "BullMQ sets none, so another client did. Such a job loses its data, and its id stays.",
-        f"{on_key(commands, queue.queue, 'persist', first.id)}    keeps that job\n"
-        "use removeOnComplete and removeOnFail instead of EXPIRE",
+        "unfinished jobs have a TTL and will lose their data",
+        f"{queue.name}: a TTL is set on {len(jobs)} of "
+        f"{counted(len(history.pending), 'sampled job')}. Job {printable(first.id)} expires in "
+        f"{lasting(first.expiry or 0)}",
+        "BullMQ never sets a TTL on jobs, so another client set it. When the key expires, the "
+        "job's data is deleted but its ID stays in the queue.",
+        "remove the TTL to keep this job:\n"
+        f"  {on_key(commands, queue.queue, 'persist', first.id)}\n"
+        "Use removeOnComplete and removeOnFail instead of EXPIRE",
     )

@@ -12,27 +12,27 @@ from sturdis.model.bullmq import releases
 from sturdis.model.bullmq.problems import FINDING_IDS, OR_IN_BULLMQ, Kind, Problem
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import human_bytes, listed
+from sturdis.text.units import capitalized, counted, human_bytes, listed
 
 CRITICAL, SERIOUS, MINOR = Severity
 
 _HEADLINES = {
-    "keys.type": (CRITICAL, "a key of a queue has the wrong type"),
-    "jobs.conflict": (CRITICAL, "two queues claim the same job hashes"),
-    "jobs.displaced": (CRITICAL, "a client uses keyPrefix of ioredis"),
-    "jobs.missing": (SERIOUS, "lists contain jobs without data"),
-    "jobs.orphaned": (SERIOUS, "unfinished jobs are in no state"),
-    "jobs.failed_unlisted": (SERIOUS, "failed jobs are in no state"),
-    "jobs.stranded": (CRITICAL, "jobs were left in the paused list"),
+    "keys.type": (CRITICAL, "a queue key has the wrong Redis type"),
+    "jobs.conflict": (CRITICAL, "two queues use the same job hashes"),
+    "jobs.displaced": (CRITICAL, "a client uses the ioredis keyPrefix option"),
+    "jobs.missing": (SERIOUS, "queued jobs have no data"),
+    "jobs.orphaned": (SERIOUS, "unfinished jobs are not in any state"),
+    "jobs.failed_unlisted": (SERIOUS, "failed jobs are missing from the failed set"),
+    "jobs.stranded": (CRITICAL, "jobs are stuck in the paused list"),
     "jobs.twice": (SERIOUS, "jobs are listed twice"),
-    "ids.behind": (CRITICAL, "new jobs will overwrite old ones"),
-    "flows.stuck": (CRITICAL, "parents of flows will never run"),
-    "flows.orphaned": (MINOR, "children of flows have lost their parent"),
+    "ids.behind": (CRITICAL, "new jobs will overwrite existing jobs"),
+    "flows.stuck": (CRITICAL, "parent jobs in flows will never run"),
+    "flows.orphaned": (MINOR, "child jobs in flows have lost their parent"),
     "schedulers.dead": (CRITICAL, "schedulers have stopped"),
     "schedulers.overdue": (SERIOUS, "schedulers are overdue"),
-    "schedulers.duplicate": (SERIOUS, "scheduled work runs more often than meant"),
+    "schedulers.duplicate": (SERIOUS, "scheduled jobs run more often than intended"),
     "deduplication.stale": (CRITICAL, "new jobs are silently dropped"),
-    "keys.leaked": (MINOR, "keys are left of removed jobs"),
+    "keys.leaked": (MINOR, "keys are left over from removed jobs"),
 }
 
 DIAGNOSES: Mapping[Kind, tuple[str, Severity, str]] = {
@@ -45,17 +45,16 @@ def report(problem: Problem, commands: Commands) -> Diagnosis | str:
     """Return a problem as a diagnosis, or as a note if it may be intended."""
     evidence = _seen(problem)
     steps = [
-        f"{in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}    {note}"
+        f"{note}:\n  {in_database(commands, problem.queue.db, ' '.join(words[:2]), *words[2:])}"
         if words
         else note
         for words, note in problem.cure
     ]
     if problem.kind not in DIAGNOSES:
-        return " ".join((f"{evidence}. {problem.effect}", *steps[:1]))
+        return "\n".join((f"{evidence}. {problem.effect}", *map(capitalized, steps[:1])))
     name, severity, what = DIAGNOSES[problem.kind]
-    return Diagnosis(
-        name, severity, what, evidence, problem.effect, "\n".join(steps), kind=problem.kind.value
-    )
+    do = "\n".join((*steps[:1], *map(capitalized, steps[1:])))
+    return Diagnosis(name, severity, what, evidence, problem.effect, do, kind=problem.kind.value)
 
 
 def with_causes(
@@ -78,23 +77,36 @@ def with_causes(
             return replace(finding, since=since(activity, max(late)))
     if problem.kind is Kind.SCHEDULER_STRAY:
         strays = (
-            "its scheduler was removed or changed",
-            "a job that was retried or stalled added a second next job, as in older releases",
+            "the job's scheduler was removed or changed",
+            (
+                "a retried or stalled job scheduled the next run twice, which can happen in older "
+                "versions"
+            ),
         )
-        return replace(finding, why=f"{finding.why} {possible(strays)}")
+        return replace(finding, why=f"{finding.why}\n{possible(strays)}")
     if problem.kind is not Kind.JOB_LOST:
         return finding
     bounces = queue.after.is_of_bull and (queue.before.is_limited or queue.after.is_limited)
     causes = (
-        (bounces, "limiter.bounceBack, with which Bull drops each job above the limit"),
-        (queue.after.is_of_bull, "queue.empty(), which also takes the next job of a repeatable"),
-        (activity.number("evicted_keys") > 0, "a list was evicted"),
-        (True, "a client deleted a list or its entries"),
+        (
+            bounces,
+            (
+                "limiter.bounceBack is set, which makes Bull drop every job that exceeds the rate "
+                "limit"
+            ),
+        ),
+        (
+            queue.after.is_of_bull,
+            "queue.empty() was called, which also removes the next run of a repeatable job",
+        ),
+        (activity.number("evicted_keys") > 0, "Redis evicted one of the queue's lists"),
+        (True, "a client deleted one of the queue's lists, or entries in it"),
     )
-    why = f"{finding.why} {possible(cause for applies, cause in causes if applies)}"
-    # This step comes first because Bull would drop the repaired jobs again.
-    first = "remove bounceBack from the limiter if it is set; then:\n" if bounces else ""
-    return replace(finding, why=why, do=first + finding.do)
+    why = f"{finding.why}\n{possible(cause for applies, cause in causes if applies)}"
+    do = finding.do
+    if bounces:  # Bull would drop the repaired jobs again
+        do = f"if the limiter has the bounceBack option, remove it first\n{capitalized(do)}"
+    return replace(finding, why=why, do=do)
 
 
 def blocked_schedulers(
@@ -120,19 +132,28 @@ def blocked_schedulers(
     others = list(problems)
     if len(names) == stopped.count:
         others.remove(stopped)
-    do = "first do as jobs.orphaned says"
+    do = (
+        "first requeue or delete the unfinished jobs that are not in any state (see the "
+        "jobs.orphaned finding)"
+    )
     if len(jobs) == lost.count:  # otherwise a drop would delete other jobs too
         others.remove(lost)
         drop = queue_task(commands, "repair", queue.queue, "--lost-jobs", "drop")
-        do = f"{drop}    frees the job's id"
-    do += "\nthen upsert the scheduler again, as by restarting one instance of the application"
-    why = "A scheduler adds no job whose id is taken. Running that job does not restart it."
+        do = f"delete the orphaned job to free its ID:\n  {drop}"
+    do += (
+        "\nThen upsert the scheduler again, for example by restarting one instance of your "
+        "application"
+    )
+    why = (
+        "A scheduler cannot add its next job while a job with the same ID exists. Running the "
+        "existing job does not restart the scheduler."
+    )
     release = queue.after.release if queue.after.major else ""
     for defect in releases.with_symptom(release, releases.Symptom.UNLISTED_NEXT_JOB):
-        why += f" BullMQ {release} has a defect: {defect.what} ({defect.reference})."
-        do += f"\nupgrade BullMQ to {defect.better} or newer, or it may happen again"
+        why += f" BullMQ {release} has a known bug: {defect.what} ({defect.reference})."
+        do += f"\nUpgrade BullMQ to {defect.better} or later, or this may happen again"
     evidence = f"{queue.queue}: no next job for {listed(sorted(names), SHOWN)}"
-    evidence += f"; unfinished and in no state: {listed(jobs, SHOWN)}"
+    evidence += f". Unfinished jobs that are not in any state: {listed(jobs, SHOWN)}"
     name, severity, what = DIAGNOSES[Kind.SCHEDULER_DEAD]
     return [Diagnosis(name, severity, what, evidence, why, do, kind=stopped.kind.value)], others
 
@@ -142,24 +163,24 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     if jobs := {event.job for event in merged if is_scheduled(event.job)}:
         finding = replace(
             finding,
-            seen=f"{finding.seen}; an add was dropped as a duplicate of {some(jobs)}",
-            why=f"{finding.why} A scheduler adds it while the previous job runs, so with a "
-            "deduplication id it is dropped.",
+            seen=f"{finding.seen}. A new job was dropped as a duplicate of {some(jobs)}",
+            why=f"{finding.why} A scheduler adds its next job while the previous job is still "
+            "running, so the next job is dropped if it has a deduplication ID.",
             do=f"{finding.do}\n"
-            "remove deduplication from the scheduler's job options and upsert it again, or it "
-            "stops again",
+            "Remove deduplication from the scheduler's job options and upsert the scheduler "
+            "again. Otherwise it will stop again",
         )
     if queue.after.legacy:
         # A repair needs its last job, which is usually gone.
         legacy = "restart the application, so that it adds its repeatable jobs again"
-        return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{finding.do}")
+        return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{capitalized(finding.do)}")
     return finding
 
 
 def _seen(problem: Problem) -> str:
     size = f" ({human_bytes(problem.size)})" if problem.size else ""
     examples = f": {listed(problem.examples, SHOWN)}" if problem.examples else ""
-    evidence = f"; {problem.evidence}" if problem.evidence else ""
+    evidence = f". Details: {problem.evidence}" if problem.evidence else ""
     return f"{problem.summary}{size}{examples}{evidence}"
 
 
@@ -174,21 +195,23 @@ def idle_groups(
     has_workers = bool(activity.workers_of(queue.queue)) or queue.after.is_checked
     if has_workers and not maxed:
         return
-    evidence, causes = f"{_seen(problem)}; no job is active", []
+    evidence, causes = f"{_seen(problem)}. No job is active", []
     if not has_workers:
-        evidence += "; no worker is connected"
+        evidence += ". No worker is connected"
         causes.append("the queue's workers have stopped")
     if maxed:
-        evidence += f"; {maxed} groups are marked as maxed"
-        causes.append("a group's count of active jobs was not lowered when a job ended")
+        evidence += f". {counted(maxed, 'group is', 'groups are')} marked as maxed"
+        causes.append("a group's active job count was not decremented when a job finished")
     yield Diagnosis(
         "groups.idle",
         SERIOUS,
-        "jobs are waiting in groups of BullMQ Pro",
+        "jobs are waiting in BullMQ Pro groups",
         evidence,
-        f"{problem.effect} {possible(causes)}",
-        "make sure that a worker runs; queue.getGroups() shows the status of each group\n"
-        f"{queue_task(commands, 'check', queue.queue)}    counts the jobs",
+        f"{problem.effect}\n{possible(causes)}",
+        "make sure that a worker is running, and call queue.getGroups() to see the status of "
+        "each group\n"
+        "Count the jobs in groups:\n"
+        f"  {queue_task(commands, 'check', queue.queue)}",
     )
 
 
@@ -196,6 +219,7 @@ def coverage_note(check: KeyCheck, commands: Commands) -> Iterator[str]:
     """Yield a note if only a sample of the keys was checked."""
     if check.gaps:
         yield (
-            f"queues were checked on a sample ({'; '.join(check.gaps)}); "
-            f"{commands.sturdis('queues check')}    checks every key"
+            f"only a sample of the queues' keys was checked ({', '.join(check.gaps)}). To check "
+            "every key, run:\n"
+            f"  {commands.sturdis('queues check')}"
         )

@@ -14,7 +14,7 @@ from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.commands import Commands
 from sturdis.model.replies import counted_memory
 from sturdis.model.report import Severity
-from sturdis.text.units import human_bytes
+from sturdis.text.units import capitalized, human_bytes
 
 SHOWN = 6
 """Maximum number of memory consumers listed in a finding."""
@@ -55,7 +55,7 @@ def is_full(activity: ServerActivity) -> bool:
 
 
 def used(activity: ServerActivity) -> str:
-    """Describe how much of maxmemory is in use: `38.2Mi of 38.4Mi`."""
+    """Describe how much of maxmemory is in use: `38.2 MiB of 38.4 MiB`."""
     counted = counted_memory(activity.after)
     return f"{human_bytes(counted)} of {human_bytes(activity.number('maxmemory'))}"
 
@@ -75,7 +75,7 @@ def with_shares(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     buffers = human_bytes(activity.number("mem_clients_normal"))
     ratio = activity.after.get("mem_fragmentation_ratio", "?")
     lines = [diagnosis.seen, *map(_line, _largest(activity)[:SHOWN])]
-    lines += (f"client buffers: {buffers}; fragmentation: {ratio}", activity.skipped)
+    lines += (f"client buffers: {buffers}", f"fragmentation ratio: {ratio}", activity.skipped)
     return replace(diagnosis, seen="\n".join(filter(None, lines)))
 
 
@@ -83,7 +83,7 @@ def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
     """Append retention advice, since maxmemory alone only turns growth into refused writes."""
     large = [share for share in _largest(activity)[:SHOWN] if share.size >= GROWN_BYTES]
     steps = (step for share in large for step in _stop_growth(share, activity))
-    return replace(diagnosis, do="\n".join(dict.fromkeys((diagnosis.do, *steps))))
+    return replace(diagnosis, do=_advice((diagnosis.do, *steps)))
 
 
 def with_cleanup(
@@ -101,16 +101,21 @@ def with_cleanup(
     steps = [more]
     if deletable(largest):
         free = commands.sturdis("doctor", "--free-memory")
-        steps.insert(0, f"{free}    deletes completed jobs and old events; it asks first")
+        steps.insert(0, f"delete completed jobs and old events (asks for confirmation):\n  {free}")
     large = [share for share in largest[:SHOWN] if share.size >= WORTH_CLEANING]
     steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
     if abandoned.unused_queues(activity):
-        steps.append("remove the queues that queues.abandoned reports")
+        steps.append("remove the queues that are no longer used (see the queues.abandoned finding)")
         # The keys of queues that there was no time to read count as keys outside queues.
         large = [share for share in large if share.queue or not activity.coverage.unread]
     steps += (step for share in large for step in _keep(share, commands))
     steps += (step for share in large for step in _stop_growth(share, activity))
-    return replace(diagnosis, do="\n".join(dict.fromkeys(steps)))
+    return replace(diagnosis, do=_advice(steps))
+
+
+def _advice(steps: Sequence[str]) -> str:
+    first, *others = dict.fromkeys(steps)
+    return "\n".join((first, *map(capitalized, others)))
 
 
 def diagnose_memory(
@@ -128,7 +133,7 @@ def _largest(activity: ServerActivity) -> list[MemoryShare]:
 
 def _line(share: MemoryShare) -> str:
     error = f" ± {human_bytes(share.error)}" if share.error else ""
-    return f"{share.what}: {share.count} take {human_bytes(share.size)}{error}"
+    return f"{share.what} ({share.count:,}): {human_bytes(share.size)}{error}"
 
 
 def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
@@ -137,25 +142,31 @@ def _reclaim(share: MemoryShare, commands: Commands) -> Iterator[str]:
         return
     if share.kind.startswith("leak."):
         repair = queue_task(commands, "repair", share.queue)
-        yield f"{repair}    saves the leaked keys in a file and deletes them; it asks first"
+        yield (
+            f"save the leaked keys to a file and delete them (asks for confirmation):\n  {repair}"
+        )
     elif share.kind in (Kind.UNKNOWN_KEYS.value, Kind.JOB_LOST.value, Kind.UNPROVEN.value):
-        yield f"{queue_task(commands, 'check', share.queue)}    names the {share.what}"
+        yield f"list the {share.what}:\n  {queue_task(commands, 'check', share.queue)}"
 
 
 def _keep(share: MemoryShare, commands: Commands) -> Iterator[str]:
     """Yield advice for failed jobs and keys outside queues, which the user may still need."""
     if share.queue is None:
-        yield "set an expiry on keys outside queues (SET … EX), or keep them on another server"
+        yield (
+            "set an expiry (SET … EX) on keys that do not belong to a queue, or move them to "
+            "another server"
+        )
     elif share.kind == "failed" and share.children:
         yield (
-            f"keep {share.what}: {share.children} of those sampled are children in a flow, and "
-            "their parents would continue without them"
+            f"do not delete the {share.what}. The sample includes children of flows "
+            f"({share.children}), and their parents would continue without them"
         )
     elif share.kind == "failed":
         clean = queue_task(commands, "clean", share.queue, "--keep-failed", "1h")
         yield (
-            f"{clean}    saves {share.what} in a file and deletes them, but for those that a flow "
-            "waits for"
+            f"save the {share.what} to a file and delete them, except for jobs that a flow is "
+            "waiting for:\n"
+            f"  {clean}"
         )
 
 
@@ -163,23 +174,26 @@ def _stop_growth(share: MemoryShare, activity: ServerActivity) -> Iterator[str]:
     """Yield advice that keeps these jobs or events from filling the memory again."""
     if share.queue is None:
         return
-    again = f"or {share.what} keep filling the memory"
+    again = f"to stop the {share.what} from filling memory"
     most = max(1, min(KEPT_JOBS, share.count // 10))  # a thousand large jobs may not fit
     if share.kind in RETENTION:
         queues = activity.seen_queues
         if any(queue.queue == share.queue and queue.after.is_of_bull for queue in queues):
-            yield f"give the jobs {RETENTION[share.kind]}: {most}, {again}"
+            yield f"{again}, set `{RETENTION[share.kind]}: {most}` in the job options"
         else:
-            yield f"give the workers {RETENTION[share.kind]}: {{count: {most}}}, {again}"
+            yield f"{again}, set `{RETENTION[share.kind]}: {{count: {most}}}` in the worker options"
     elif share.kind == "events" and of_connections(activity.script_clients) == "python":
-        yield f"return small results from jobs, or call queue.trimEvents({most}), {again}"
+        yield f"{again}, return smaller results from jobs, or call queue.trimEvents({most})"
     elif share.kind == "events":
         yield (
-            "return small results from jobs, or give every Queue streams: {events: {maxLen: "
-            f"{most}}}}}, {again}"
+            f"{again}, return smaller results from jobs, or set `streams: "
+            f"{{events: {{maxLen: {most}}}}}` on every Queue instance"
         )
     elif share.kind in ("waiting", "prioritized"):
-        yield f"once there is room, run more workers for {share.queue}, or its backlog returns"
+        yield (
+            f"after you free memory, run more workers for {share.queue}. Otherwise the backlog "
+            "will build up again"
+        )
 
 
 def _fragmented(
@@ -188,16 +202,21 @@ def _fragmented(
     used, resident = activity.number("used_memory"), activity.number("used_memory_rss")
     if not used or resident - used < FRAGMENTED_BYTES or resident / used < FRAGMENTED:
         return
-    defragment = commands.redis("config", "set", "activedefrag", "yes")
+    defragment = "If the server uses jemalloc, turn on "
     if is_managed:
-        defragment = "turn on activedefrag where the server is managed"
+        defragment += "activedefrag in your provider's console or the server's configuration"
+    else:
+        enable = commands.redis("config", "set", "activedefrag", "yes")
+        defragment += f"active defragmentation:\n  {enable}"
     yield Diagnosis(
         "memory.fragmented",
         Severity.MINOR,
-        "memory is lost to fragmentation",
-        f"{human_bytes(resident)} resident for {human_bytes(used)} in use",
-        "The kernel counts resident memory, so the container may reach its limit before maxmemory.",
-        f"{commands.redis('memory', 'purge')}; {defragment}, if the server uses jemalloc",
+        "memory fragmentation is high",
+        f"the process holds {human_bytes(resident)} of resident memory, but uses only "
+        f"{human_bytes(used)}",
+        "The kernel counts resident memory, so the container may reach its memory limit before "
+        "Redis reaches maxmemory.",
+        f"release unused memory:\n  {commands.redis('memory', 'purge')}\n{defragment}",
     )
 
 
@@ -209,8 +228,11 @@ def _buffers(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     yield Diagnosis(
         "memory.buffers",
         Severity.SERIOUS,
-        "client buffers use a lot of memory",
-        f"{human_bytes(size)} of maxmemory {human_bytes(limit)}",
-        "They count towards maxmemory: replies that clients do not read take room from jobs.",
-        f"{commands.redis('client', 'list')}    shows whose, by tot-mem and omem",
+        "client buffers are using a lot of memory",
+        f"client buffers use {human_bytes(size)} (maxmemory is "
+        f"{human_bytes(limit) if limit else 'not set'})",
+        "Client buffers count toward maxmemory, so replies that clients have not read leave "
+        "less memory for jobs.",
+        "find the clients with the highest tot-mem and omem values:\n"
+        f"  {commands.redis('client', 'list')}",
     )

@@ -10,7 +10,7 @@ from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History, Job
 from sturdis.health.doctor.judge.advice import SHOWN, possible, since, some
 from sturdis.model.report import Severity
-from sturdis.text.units import printable
+from sturdis.text.units import capitalized, counted, printable
 
 OPTIONS = (
     "attempts", "backoff", "deduplication", "delay", "jobId", "priority", "removeOnComplete",
@@ -29,8 +29,8 @@ RECENT_SECONDS = 3600
 """Maximum age of the jobs and events that these rules consider."""
 
 MOVES_ITSELF = (
-    "the processor calls moveToCompleted() or moveToFailed(), which also fetches a job that nobody "
-    "runs"
+    "the processor calls moveToCompleted() or moveToFailed() itself, which also picks up another "
+    "job that is then never processed"
 )
 
 
@@ -46,31 +46,42 @@ def diagnose(
         for mistake in _mistakes(job, is_of_bull=queue.after.is_of_bull)
     }
     if mistakes:
-        shown = (f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN))
-        yield f"{queue.name}: {'; '.join(shown)}"
+        first, *others = (
+            f"job {printable(job)} {what}" for what, job in islice(mistakes.items(), SHOWN)
+        )
+        yield "\n".join((f"{queue.name}: {first}", *map(capitalized, others)))
     yield from _swallowed(queue, history)
     yield from _added_twice(queue)
     moved = [job for job in jobs if _is_recent_lock_error(job)]
-    first = max((job.started or 0 for job in moved), default=None)
-    yield from _not_finished(queue, moved, since(activity, first) if activity else None)
+    oldest = max((job.started or 0 for job in moved), default=None)
+    yield from _not_finished(queue, moved, since(activity, oldest) if activity else None)
 
 
 def _mistakes(job: Job, *, is_of_bull: bool) -> Iterator[str]:
     for name in sorted(job.options.difference(OPTIONS)):
         if name == "timeout" and not is_of_bull:
-            yield "has the option timeout, which only Bull knows: the processor has to end itself"
+            yield (
+                "has a timeout option, which only Bull supports. In BullMQ, implement the "
+                "timeout in the processor"
+            )
         elif name in OF_WORKERS:
             owner = "the queue or to process()" if is_of_bull else "the worker"
-            yield f"has the option {name}, which has no effect on a job: give it to {owner}"
+            yield f"has the {name} option, which has no effect on a job. Pass it to {owner} instead"
         elif meant := _meant(name):
-            yield f"has the option {printable(name)}, which has no effect, unlike {meant}"
+            yield (
+                f"has an unknown option, {printable(name)}, which is ignored. You may have meant "
+                f"{meant}"
+            )
     if "backoff" in job.options and job.error and not (job.may_retry or job.has_lock_error):
-        yield "has failed without a retry: its backoff needs attempts above 1"
+        yield (
+            "failed and was not retried. The backoff option works only if attempts is greater "
+            "than 1"
+        )
     if "repeat" in job.options and not job.is_scheduled:
         method = "add()" if is_of_bull else "upsertJobScheduler(), or add() before BullMQ 6"
         yield (
-            "has the option repeat, but no scheduler added it: addBulk() and flows run it only "
-            f"once. Use {method}"
+            "has the repeat option, but was not added by a scheduler. Jobs added with addBulk() "
+            f"or in a flow run only once. Use {method}"
         )
 
 
@@ -85,8 +96,9 @@ def _swallowed(queue: QueueSamples, history: History) -> Iterator[str]:
     completed = [event for event in history.of_kind("completed") if event.age < RECENT_SECONDS]
     if jobs := [event.job for event in completed if event.returns_error]:
         yield (
-            f"{queue.name}: {len(jobs)} of the last {len(completed)} completed jobs returned what "
-            f"looks like an error ({some(set(jobs))}); a job fails and is retried only if it throws"
+            f"{queue.name}: {len(jobs)} of the last {counted(len(completed), 'completed job')} "
+            f"returned a value that looks like an error ({some(set(jobs))}). A job fails and is "
+            "retried only if the processor throws"
         )
 
 
@@ -96,10 +108,11 @@ def _added_twice(queue: QueueSamples) -> Iterator[str]:
     extra = sum(len(copies) - 1 for copies in sets)
     example = " and ".join(printable(add.job) for add in sets[0][:2])
     yield (
-        f"{queue.name}: jobs were added twice: {extra:,} of {queue.twins.compared:,} recent jobs "
-        f"have the name and data of one that was added just before, such as {example} "
-        f"({printable(sets[0][0].name)}). If that is not meant, several instances may run the same "
-        "timer, or a caller retries; a jobId that is made from the data prevents it"
+        f"{queue.name}: possible duplicate jobs. In {extra:,} of the last "
+        f"{queue.twins.compared:,} jobs, the name and data match a job that was added just "
+        f"before, for example jobs {example} ({printable(sets[0][0].name)}).\n"
+        "If this is not intended, several instances may be running the same timer, or a caller "
+        "may be retrying. To prevent duplicates, set a jobId that is derived from the job's data"
     )
 
 
@@ -115,19 +128,26 @@ def _not_finished(queue: QueueSamples, jobs: list[Job], began: float | None) -> 
     causes = [MOVES_ITSELF]
     if not queue.after.is_of_bull:
         causes.append(
-            "it calls moveToDelayed() or moveToWaitingChildren() without the token, or then returns"
+            "the processor calls moveToDelayed() or moveToWaitingChildren() without the token, "
+            "or returns normally afterward"
         )
     causes.append("another client moved the job")
-    causes.append("the lock expired, as the event loop was blocked for lockDuration")
+    causes.append(
+        "the lock expired because the event loop was blocked for longer than lockDuration"
+    )
     library = library_of(queue, None)
     yield Diagnosis(
         "jobs.moved",
         Severity.MINOR,
-        "workers cannot finish jobs that are no longer theirs",
-        f"{queue.name}: {len(jobs)} sampled jobs ({some(job.id for job in jobs)}) have an error "
-        f"such as: {printable(jobs[0].error)}",
-        f"A worker finishes a job when its processor ends, and needs its lock. {possible(causes)}",
-        f"{library.change('own_moves')}\n{OTHERWISE}\n{library.change('lock_duration')}",
+        "workers cannot finish jobs because they no longer hold the lock",
+        f"{queue.name}: {counted(len(jobs), 'sampled job has', 'sampled jobs have')} a lock "
+        f"error ({some(job.id for job in jobs)}). Example: {printable(jobs[0].error)}",
+        "A worker needs a job's lock to mark the job as completed or failed when the processor "
+        "returns.\n"
+        f"{possible(causes)}",
+        f"{library.change('own_moves')}\n"
+        f"{OTHERWISE}\n"
+        f"{capitalized(library.change('lock_duration'))}",
         since=began,
         now=True,
     )

@@ -21,7 +21,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.facts import ServerFacts, Unseen
 from sturdis.model.precautions import RESTORE_FIRST
 from sturdis.model.report import Severity
-from sturdis.text.units import joined, lasting, printable
+from sturdis.text.units import counted, lasting, listed, printable
 
 RETRY_LOOP = 100
 """Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
@@ -46,7 +46,10 @@ HAVE_RULES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
 
 ERROR_COUNTERS = ("failed_calls", "rejected_calls")
 
-NO_CLUSTER_CLIENT = "A client that keeps getting MOVED does not know that this is a Redis Cluster."
+NO_CLUSTER_CLIENT = (
+    "Repeated MOVED errors mean that a client is connected to this Redis Cluster without cluster "
+    "mode."
+)
 
 STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
 
@@ -68,8 +71,10 @@ def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
         return of_queue
     return replace(
         of_queue,
-        why="The server refuses clients, which are probably its workers.",
-        do="do as clients.denied says; if those clients are others, start its workers",
+        why="The server is refusing clients, which are probably this queue's workers.",
+        do="fix the credentials or permissions of the refused clients (see the clients.denied "
+        "finding)\n"
+        "If those clients are not this queue's workers, start the workers",
     )
 
 
@@ -78,14 +83,17 @@ def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
     return Diagnosis(
         "clients",
         Severity.CRITICAL,
-        "no more connections are accepted: maxclients is reached",
+        "the server is rejecting new connections because maxclients is reached",
         reason,
-        "Workers and producers that are rejected do nothing until they can connect. A common cause "
-        "is a new Queue for each request, which is never closed.",
-        "restart the application with the most connections; its jobs stay on the server, so do "
-        "not restart that. On the server's machine, `ss -tn` shows where they come from\n"
-        f"then {commands.sturdis('doctor')}    shows who holds the rest, and how to raise "
-        "maxclients",
+        "Rejected workers and producers cannot do anything until they connect. A common "
+        "cause is creating a new Queue for each request and never closing it.",
+        "on the server's machine, find out where the connections come from:\n"
+        "  ss -tn\n"
+        "Restart the application that has the most connections. Its jobs stay in Redis, so do "
+        "not restart Redis\n"
+        "Then run doctor again to see who holds the remaining connections and how to increase "
+        "maxclients:\n"
+        f"  {commands.sturdis('doctor')}",
     )
 
 
@@ -109,8 +117,9 @@ def _new_errors(activity: ServerActivity, word: str) -> int:
 
 def _rate(activity: ServerActivity, word: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
-    retries = "; clients retry without a pause" if rate >= RETRY_LOOP else ""
-    return f"{count} {word} errors within {activity.seconds:.1f}s: {rate:.0f} a second{retries}"
+    retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP else ""
+    errors = counted(count, f"{word} error")
+    return f"{errors} in {activity.seconds:.1f}s ({rate:.0f}/s){retries}"
 
 
 def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:
@@ -126,8 +135,8 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
                 Severity.CRITICAL,
                 refusal.what,
                 _rate(activity, word, count),
-                "Each is a job that was not added, not fetched or not completed. Clients that "
-                "retry in a loop load the server and fill their logs.",
+                "Each error means that a job was not added, picked up or completed. Clients "
+                "that retry in a loop put load on the server and fill their own logs.",
                 refusal.do(commands),
             )
             yield word, diagnosis
@@ -141,7 +150,7 @@ def rising_counts(activity: ServerActivity) -> dict[str, str]:
         if load and word != name:
             count = replies.errors(load.after, word) - replies.errors(load.before, word)
             if count >= REPEATED:
-                rates[word] = f"{count} {printable(word)} errors within {load.seconds:.1f}s"
+                rates[word] = f"{count:,} {printable(word)} errors in {load.seconds:.1f}s"
     return rates
 
 
@@ -159,13 +168,19 @@ def _other_errors(activity: ServerActivity, commands: Commands) -> Iterator[Diag
         yield Diagnosis(
             "errors.rising",
             Severity.SERIOUS,
-            "the server answers the commands of queues with errors",
-            "; ".join(others),
-            "Each is a job that was not added, fetched or completed, unless the client retries it."
+            "the server is returning errors for queue commands",
+            ", ".join(others),
+            (
+                "Each error means that a job was not added, picked up or completed, unless the "
+                "client retried the command."
+            )
             + (f" {NO_CLUSTER_CLIENT}" if "MOVED" in rates else ""),
-            "connect with a cluster client, such as Redis.Cluster of ioredis"
+            "connect with a cluster client, such as Redis.Cluster in ioredis"
             if "MOVED" in rates
-            else f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the clients' errors",
+            else (
+                "pass your application's log to get an explanation of the errors:\n"
+                f"  {commands.sturdis('doctor', '--logs', 'FILE')}"
+            ),
         )
 
 
@@ -189,7 +204,7 @@ def with_error_rates(
         if cause is None or cause.severity is not Severity.CRITICAL:
             merged.append(rising)
         else:
-            merged[merged.index(cause)] = replace(cause, seen=f"{cause.seen}; {rising.seen}")
+            merged[merged.index(cause)] = replace(cause, seen=f"{cause.seen}. {rising.seen}")
     return [*merged, *_missing_scripts(activity, commands), *_other_errors(activity, commands)]
 
 
@@ -203,23 +218,29 @@ def _missing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
         return replies.calls(activity.after, *names) - replies.calls(activity.before, *names)
 
     if flushes := sent("script|flush"):
-        cause = f"SCRIPT FLUSH was called {flushes} times"
-        do = f"stop the program that calls it: {commands.redis('client', 'list')}    shows it as "
-        do += "cmd=script|flush while it is connected"
+        cause = f"SCRIPT FLUSH was called {counted(flushes, 'time')}"
+        do = (
+            "stop the program that calls SCRIPT FLUSH. While it is connected, the client list "
+            f"shows it with `cmd=script|flush`:\n  {commands.redis('client', 'list')}"
+        )
     elif not sent("eval", "script|load", "script"):
-        cause = "no client sent a script again"
-        do = f"{RESTORE_FIRST}\n"  # the server may have restarted
-        do += "restart the producers and workers that log NOSCRIPT: they load their scripts when "
-        do += "they start. Behind a proxy, check that it passes on EVAL and SCRIPT LOAD"
+        cause = "No client reloaded its scripts"
+        do = (
+            f"{RESTORE_FIRST}\n"  # the server may have restarted
+            "Restart the producers and workers that log NOSCRIPT. They load their scripts on "
+            "startup\n"
+            "If you use a proxy, check that it forwards EVAL and SCRIPT LOAD"
+        )
     else:
         return
     yield Diagnosis(
         "errors.rising",
         Severity.CRITICAL,
-        "clients call scripts that the server does not have",
-        f"{_rate(activity, 'NOSCRIPT', count)}; {cause}",
-        "A restart, a failover and SCRIPT FLUSH empty the script cache. Stored jobs are not "
-        "affected, but a call that is not repeated adds or completes no job.",
+        "clients are calling scripts that the server does not have",
+        f"{_rate(activity, 'NOSCRIPT', count)}. {cause}",
+        "A restart, a failover or SCRIPT FLUSH clears the script cache. Stored jobs are not "
+        "affected, but a failed call does not add or complete its job unless the client "
+        "retries it.",
         do,
     )
 
@@ -248,18 +269,20 @@ def diagnose_denied(facts: ServerFacts, activity: ServerActivity) -> Iterator[Di
 
 
 LOG_IN = (
-    "set the password (and the user name, if it has one) in the Redis URL or variables of every "
-    "producer and worker, and restart them; in a URL, percent-encode it"
+    "set the password (and the username, if you use one) in the Redis URL or environment "
+    "variables of every producer and worker, then restart them. In a URL, the password must be "
+    "percent-encoded"
 )
 ADD_USER = (
-    "correct the user name in the Redis URL or variables of these clients, or leave it out to log "
-    "in as default; or add that user to the server's ACL file: one that was only made by ACL "
-    "SETUSER is gone after a restart"
+    "correct the username in the Redis URL or environment variables of these clients, or omit it "
+    "to log in as the default user\n"
+    "Or add the user to the server's ACL file. A user that was created only with ACL SETUSER is "
+    "lost when the server restarts"
 )
 RETRY_SECONDS = 25
 """A client that is still refused tries again within this time."""
 
-WHY_DENIED = "A client that cannot log in adds and processes no jobs. Stored jobs are safe."
+WHY_DENIED = "A client that cannot log in cannot add or process jobs. Stored jobs are not affected."
 
 
 def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
@@ -268,13 +291,13 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
     if total < REPEATED:
         return
     if count > 0:
-        severity, what = Severity.CRITICAL, "clients are refused: they send no password"
+        severity, what = Severity.CRITICAL, "clients are refused: they are not sending a password"
         evidence = _rate(activity, "NOAUTH", count)
     elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
         severity = Severity.SERIOUS
-        what = "clients were refused: they sent no password, or a wrong one"
-        evidence = f"{total} NOAUTH errors since the server started, none in the last "
-        evidence += f"{activity.seconds:.1f}s; no producer or worker is connected"
+        what = "clients were refused: the password was missing or wrong"
+        evidence = f"{total:,} NOAUTH errors since the server started, but none in the last "
+        evidence += f"{activity.seconds:.1f}s. No producer or worker is connected"
     else:
         return
     yield Diagnosis("clients.denied", severity, what, evidence, WHY_DENIED, LOG_IN)
@@ -284,21 +307,27 @@ def denial_notes(activity: ServerActivity) -> Iterator[str]:
     """Yield a note on NOAUTH errors that are too few or too old for a diagnosis."""
     total = _without_login(activity.after)
     if total and not any(_no_password(activity)):
-        yield f"NOAUTH errors since the server started: {total}; a client was not logged in"
+        yield (
+            f"a client sent commands without logging in ({counted(total, 'NOAUTH error')} since "
+            "the server started)"
+        )
 
 
 def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Iterator[Diagnosis]:
     count = _new_errors(activity, "WRONGPASS")
     if repeated := [denial for denial in logins if denial.count >= REPEATED]:
-        lines = (f"{denial.count} times as {_user(denial)}, {_last(denial)}" for denial in repeated)
-        evidence = f"WRONGPASS: {joined(lines, SHOWN)}"
+        lines = (
+            f"{denial.count:,} failed logins as {_user(denial)} ({_last(denial)})"
+            for denial in repeated
+        )
+        evidence = f"WRONGPASS: {listed(list(lines), SHOWN)}"
     elif count and replies.errors(activity.after, "WRONGPASS") >= REPEATED:
         evidence = _rate(activity, "WRONGPASS", count)
     else:
         return
-    cause, do = "wrong user name or password, or the user is disabled", LOG_IN
+    cause, do = "wrong username or password, or the user is disabled", LOG_IN
     if repeated and all(denial.is_user_missing for denial in repeated):
-        cause, do = "the server does not have their user", ADD_USER
+        cause, do = "the user does not exist on the server", ADD_USER
     elif repeated and all(denial.user for denial in repeated):
         cause = "wrong password, or the user is disabled"
     is_acute = bool(count) or not _has_bullmq_client(activity)
@@ -308,18 +337,18 @@ def _wrong_password(activity: ServerActivity, logins: Sequence[Denial]) -> Itera
         f"clients are refused: {cause}",
         evidence,
         WHY_DENIED,
-        f"{do}. If these clients are not yours, close the port to them",
+        f"{do}\nIf these clients are not yours, block their access to the port",
     )
     is_over = not is_acute and all(denial.age > RETRY_SECONDS for denial in logins)
     yield as_history(finding, f"clients were refused earlier: {cause}") if is_over else finding
 
 
 def _user(denial: Denial) -> str:
-    return denial.user or ("a user that does not exist" if denial.is_user_missing else "some user")
+    return denial.user or ("a nonexistent user" if denial.is_user_missing else "an unknown user")
 
 
 def _last(denial: Denial) -> str:
-    return f"last from {denial.host} {lasting(denial.age)} ago"
+    return f"most recently from {denial.host}, {lasting(denial.age)} ago"
 
 
 def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Diagnosis]:
@@ -328,21 +357,26 @@ def _no_permission(facts: ServerFacts, denials: Sequence[Denial]) -> Iterator[Di
         if denial.reason in ("command", "key"):
             by_user.setdefault(denial.user, []).append(denial)
     for user, of_user in by_user.items():
-        refused = (f"{denial.reason} {denial.name}, {_last(denial)}" for denial in of_user)
+        refused = [f"{denial.reason} {denial.name} ({_last(denial)})" for denial in of_user]
         rules = list(dict.fromkeys(rule for denial in of_user for rule in _rules(denial)))
         grant = facts.commands.redis("acl", "setuser", user, *rules)
         yield Diagnosis(
             "clients.denied",
             Severity.CRITICAL,
-            f"user {user or '(deleted)'} lacks permissions that BullMQ needs",
-            f"NOPERM: {joined(refused, SHOWN)}",
-            "A refused script adds or completes no job; one that is refused halfway leaves its "
-            "earlier writes.",
-            f"allow {' '.join(rules)} {WHERE_MANAGED}"
+            f"user {user or '(deleted)'} is missing permissions that BullMQ needs",
+            f"NOPERM: access denied to {listed(refused, SHOWN)}",
+            "A script that is denied cannot add or complete a job. If it is denied partway "
+            "through, its earlier writes are not rolled back.",
+            f"grant the ACL permissions {' '.join(rules)} {WHERE_MANAGED}"
             if hidden_settings(facts) or not user
-            else f"if that user is meant to use these queues: {grant}    lasts until the next "
-            f"restart, so add it to the server's ACL file or configuration too. This is reported "
-            f"for {RECENT_SECONDS}s after the last refusal",
+            else (
+                "if this user should have access to these queues, grant the permissions:\n"
+                f"  {grant}\n"
+                "The change lasts only until the server restarts, so add it to the server's ACL "
+                "file or configuration too\n"
+                f"Sturdis keeps reporting this problem for {RECENT_SECONDS}s after the last "
+                "denied command"
+            ),
         )
 
 

@@ -36,7 +36,7 @@ from sturdis.model.precautions import RESTORE_FIRST, restoring_first, saving_fir
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import human_bytes
+from sturdis.text.units import capitalized, counted, human_bytes
 
 FEWEST_SAMPLES = 5
 """Samples that are needed to judge how long an fsync takes."""
@@ -80,13 +80,15 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
     yield Diagnosis(
         "disk.unsynced",
         Severity.SERIOUS,
-        "writes are not forced to disk",
-        f"the file grew, and no fsync started in the {seconds:.1f}s after that",
-        "everysec follows the wall clock: if that is set back, no fsync runs until it has caught "
-        "up. A kill loses nothing; a power cut loses everything written since then.",
-        f"{redis('config', 'set', 'appendfsync', 'always')}\n"
-        f"{redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
-        f"{redis('config', 'set', 'appendfsync', 'everysec')}    which then follows the new time",
+        "writes are not being synced to disk",
+        f"the append-only file grew, but no fsync started in the next {seconds:.1f}s",
+        "With appendfsync everysec, Redis schedules each fsync by the system clock. If the "
+        "clock is set back, no fsync runs until it catches up. Killing the server loses "
+        "nothing, but a power failure loses every write since the last fsync.",
+        "force one fsync, so that everysec follows the new time. Run all three commands:\n"
+        f"  {redis('config', 'set', 'appendfsync', 'always')}\n"
+        f"  {redis('set', f'{PREFIX}:doctor:fsync', '1', 'px', '1')}\n"
+        f"  {redis('config', 'set', 'appendfsync', 'everysec')}",
     )
 
 
@@ -107,22 +109,29 @@ def diagnose_disk(
     signs = tuple(_signs(activity))
     if not signs:
         return
-    threshold = commands.redis("config", "set", "latency-monitor-threshold", "100")
-    watch = "" if is_managed else f"{threshold}, then {commands.redis('latency', 'latest')}; "
+    do = "find out what else writes to this disk, or move the data to a faster disk"
+    if not is_managed:
+        do += (
+            "\nTo measure the delays, turn on the latency monitor:\n"
+            f"  {commands.redis('config', 'set', 'latency-monitor-threshold', '100')}\n"
+            "Then read the results:\n"
+            f"  {commands.redis('latency', 'latest')}"
+        )
     yield Diagnosis(
         "disk.slow",
         Severity.SERIOUS,
         "the disk is not keeping up",
-        "; ".join(signs),
-        "During an fsync, Redis acknowledges writes that exist only in memory: a kill or power cut "
-        "loses up to 2s of them, or the longest fsync plus 1s. After 2s all clients wait.",
-        f"{watch}find out what else writes to that disk, or move the data to a faster one",
+        ". ".join((signs[0], *map(capitalized, signs[1:]))),
+        "While an fsync is running, Redis acknowledges writes that exist only in memory. A "
+        "crash or power failure can lose up to 2s of writes, or the duration of the longest "
+        "fsync plus 1s. If an fsync takes more than 2s, all clients are blocked.",
+        do,
     )
 
 
 def _signs(activity: ServerActivity) -> Iterator[str]:
     if risen := activity.risen("aof_delayed_fsync"):
-        yield f"aof_delayed_fsync rose by {risen} within {activity.seconds:.1f}s"
+        yield f"aof_delayed_fsync increased by {risen} in {activity.seconds:.1f}s"
     if len(activity.disk_samples) >= FEWEST_SAMPLES and (
         100 * activity.fsyncs >= SLOW_SHARE * len(activity.disk_samples)
     ):
@@ -131,8 +140,8 @@ def _signs(activity: ServerActivity) -> Iterator[str]:
         latency = activity.latencies.get(event)
         if latency and latency.age <= RECENT_SECONDS and latency.last >= LONG_MILLISECONDS:
             yield (
-                f"{event} took {latency.last}ms, {latency.age}s ago, and up to {latency.longest} "
-                "ms before"
+                f"the latency monitor recorded {latency.last}ms for {event} {latency.age}s ago "
+                f"(maximum: {latency.longest}ms)"
             )
 
 
@@ -211,17 +220,18 @@ def _password(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
         "password.changed",
         SERIOUS,
         "passwords were changed while the server was running",
-        f"the Secret's {', '.join(sorted(stale))} is unknown to the server, which started at "
-        f"{started}",
-        "A server keeps the passwords that it was started with. Clients, the exporter and Sturdis "
-        "are refused (WRONGPASS) if they read the Secret now.",
-        f"{deployment.commands.sturdis('apply')}    adds the new passwords without a restart; the "
-        "old ones stay valid until the next one",
+        f"the server does not accept the Secret's current value of {', '.join(sorted(stale))}. "
+        f"The server started at {started}",
+        "The server keeps using the passwords it started with. Clients, the exporter and "
+        "Sturdis get WRONGPASS errors if they read the new passwords from the Secret.",
+        "add the new passwords without a restart. The old passwords stay valid until the "
+        "server next restarts:\n"
+        f"  {deployment.commands.sturdis('apply')}",
     )
 
 
 def diagnose_quota(reply: str) -> Diagnosis:
-    """Return the diagnosis of a server that refuses commands for want of quota."""
+    """Return the diagnosis of a server that refuses commands because its quota is used up."""
     finding = managed.used_up(reply)
     return Diagnosis(
         finding.check, CRITICAL, finding.problem, finding.seen, finding.why, finding.do
@@ -235,17 +245,24 @@ def _volume(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     share = 100 * disk.free / disk.total
     if share >= FREE_WARN:
         return
-    grow = f"raise storage.size in the spec, then {deployment.commands.sturdis('grow')}"
+    grow = (
+        "increase storage.size in sturdis.yaml, then expand the volume:\n"
+        f"  {deployment.commands.sturdis('grow')}"
+    )
     rewrite = deployment.commands.redis("bgrewriteaof")
     yield Diagnosis(
         "volume.filling",
         CRITICAL if share < FREE_FAIL else SERIOUS,
         "the volume is almost full" if share < FREE_FAIL else "the volume is filling up",
-        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} are free: {share:.0f}%",
-        "A full volume stops all writes, and a rewrite needs room for a second copy of the data.",
-        f"{rewrite}    makes the file smaller; or {grow}"
+        f"{human_bytes(disk.free)} of {human_bytes(disk.total)} free ({share:.0f}%)",
+        "A full volume stops all writes. Rewriting the append-only file also needs enough free "
+        "space for a second copy of the data.",
+        f"rewrite the append-only file to make it smaller:\n  {rewrite}\nOr {grow}"
         if _has_room(deployment, disk.free)
-        else f"{grow}. Do not rewrite the append-only file before that: it would fill the volume",
+        else (
+            f"{grow}\n"
+            "Do not rewrite the append-only file until then, because that would fill the volume"
+        ),
     )
 
 
@@ -265,17 +282,21 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
         return
     policy = info.get("maxmemory_policy", "unknown")
     is_over = policy == "noeviction"
-    stop = "" if is_over else f"{stop_evictions(spec, facts)}\nDo so at once. Then, "
+    restore = RESTORE_FIRST
+    if not is_over:
+        restore = f"{stop_evictions(spec, facts)}\nDo that immediately. Then, {restore}"
     yield Diagnosis(
         "keys.evicted",
         SERIOUS if is_over else CRITICAL,
         "keys were evicted under an earlier policy" if is_over else "keys were evicted",
-        f"evicted_keys {count} since the server started; maxmemory-policy is now {policy}",
-        "At the memory limit, any policy but noeviction silently deletes keys, among them "
-        "BullMQ's jobs, locks and counters.",
-        f"{stop}{RESTORE_FIRST}\n"
-        "Compare the producers' records with the queues, and let the application add its "
-        "schedulers again. The count is reset when the server restarts",
+        f"evicted_keys is {count} since the server started. The current maxmemory-policy is "
+        f"{policy}",
+        "At the memory limit, any policy except noeviction silently deletes keys. These can "
+        "include BullMQ's jobs, locks and counters.",
+        f"{restore}\n"
+        "Compare your producers' records with the queues to find missing jobs, and have your "
+        "application add its schedulers again\n"
+        "The evicted_keys counter is reset when the server restarts",
         is_over=is_over,
     )
 
@@ -334,7 +355,12 @@ def cache_notes(facts: ServerFacts) -> tuple[str, ...]:
     if not is_cache(facts):
         return ()
     verify = facts.commands.sturdis("verify")
-    return (f"{NO_QUEUE}, and it evicts keys as a cache; {verify}    says what BullMQ would need",)
+    return (
+        (
+            f"{NO_QUEUE}, and it is configured to evict keys like a cache. To see which settings "
+            f"BullMQ needs, run:\n  {verify}"
+        ),
+    )
 
 
 def running_notes(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
@@ -349,7 +375,12 @@ def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tu
     keeps_file = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "1"
     if facts.provider or not keeps_file or not isinstance(files, NotVisible):
         return ()
-    return (f"the append-only file was not read; {sturdis()} doctor --data DIR    reads it",)
+    return (
+        (
+            "the append-only file was not checked. To check it, pass the server's data directory:\n"
+            f"  {sturdis()} doctor --data DIR"
+        ),
+    )
 
 
 def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
@@ -392,8 +423,10 @@ def _with_advice(
             return as_history(diagnosis, "connections were rejected earlier")
     if diagnosis.id == "persistence.write":
         do = (
-            "do not restart; fix the disk first: free space, or the I/O errors in the server's "
-            f"log; then, even if writes work again, {facts.commands.sturdis('doctor', '--heal')}"
+            "do not restart the server. Fix the disk first: free up space, or resolve the I/O "
+            "errors in the server's log\n"
+            "Then repair the append-only file, even if writes work again:\n"
+            f"  {facts.commands.sturdis('doctor', '--heal')}"
         )
         return replace(diagnosis, do=do)
     return diagnosis
@@ -436,8 +469,9 @@ def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
         yield Unseen(files.reason, ("files",))
     elif isinstance(files, DataFiles) and files.unread:
         yield Unseen(
-            f"there was no time to read {files.unread} bytes of {files.folder}: "
-            f"{sturdis()} repair DATA --dry-run on a copy reads everything",
+            f"the time limit was reached with {counted(files.unread, 'byte')} of "
+            f"{files.folder} still unread. To check all of the data, run `{sturdis()} repair "
+            "DATA --dry-run` on a copy",
             ("files",),
         )
 
@@ -509,20 +543,26 @@ def diagnose_cut_writes(
         return
     commands, reset = facts.commands, ""
     heal = commands.sturdis("doctor", "--heal")
-    if not logged.line:  # INFO does not say when a rewrite was
+    if not logged.line:  # INFO does not show when the last rewrite happened
         reset = (
-            f"\nthen {commands.redis('config', 'resetstat')}    without the log or the files, "
-            "this is reported until the statistics are reset"
+            "\nThen reset the statistics. Without access to the server's log or files, Sturdis "
+            "keeps reporting this problem until you do:\n"
+            f"  {commands.redis('config', 'resetstat')}"
         )
     yield Diagnosis(
         "aof.cut_short",
         Severity.SERIOUS,
         "do not restart: the disk was full, and the append-only file may no longer load",
-        f"its log: {logged.line}"
+        f"the server's log shows: {logged.line}"
         if logged.line
-        else f"errorstat_MISCONF {info[f'errorstat_{MISCONF}']}, and writes are accepted again",
-        "If a full disk cuts a write short, zeros remain in the middle of a file that was "
-        "rewritten before. The server does not report this again, and its next start fails. Its "
-        "memory is intact.",
-        f"{commands.redis('bgrewriteaof')}    at once, before any restart; or {heal}" + reset,
+        else (
+            f"writes were refused earlier (errorstat_MISCONF {info[f'errorstat_{MISCONF}']}) and "
+            "are now accepted again"
+        ),
+        "If a full disk interrupts a write to an append-only file that has been rewritten "
+        "before, zero bytes are left in the middle of the file. The server stops reporting an "
+        "error, but it will fail to start next time. The data in memory is intact.",
+        "rewrite the append-only file now, before any restart:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"Or let Sturdis repair it:\n  {heal}{reset}",
     )

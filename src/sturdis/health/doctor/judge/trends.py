@@ -96,105 +96,129 @@ def backlog(
         return None
     cause, do = _cause(queue, activity, throughput)
     evidence = (
-        f"{queue.name}: {jobs_are(waiting)} waiting; in the last {lasting(throughput.seconds)}, "
-        f"{_rate(throughput.arriving)} arrived and {_rate(throughput.fetched)} were fetched"
+        f"{queue.name}: {jobs_are(waiting)} waiting. In the last {lasting(throughput.seconds)}, "
+        f"jobs arrived at {_rate(throughput.arriving)} and were picked up at "
+        f"{_rate(throughput.fetched)}"
     )
-    watch = f"{do}\n{queue_task(commands, 'show', queue.queue)}    shows whether it shrinks"
+    show = queue_task(commands, "show", queue.queue)
+    watch = f"{do}\nCheck whether the backlog is shrinking:\n  {show}"
     history = queue.history or History()
     waits = [job.waited for job in history.waiting or history.prioritized]
     oldest = max(waits, default=None)
     was_burst = (oldest or 0) < BURST_SECONDS and waiting <= queue.before.waiting
     began = since(activity, oldest)
     if throughput.is_growing and not was_burst:
-        evidence += f"; a new job waits {lasting(waiting / throughput.fetched)}"
+        evidence += f". A new job will wait about {lasting(waiting / throughput.fetched)}"
         if max(oldest or 0, waiting / throughput.fetched) < BURST_SECONDS:
-            return f"{evidence}; so far this may be a burst. {cause}"
+            return f"{evidence}. This may be only a short burst.\n{cause}"
         evidence += _until_full(queue, activity, throughput.arriving - throughput.fetched)
-        what = "a backlog grows"
+        what = "the backlog is growing"
         return Diagnosis(
             "queue.backlog", Severity.SERIOUS, what, evidence, cause, watch, since=began
         )
     net = throughput.fetched - throughput.arriving
     evidence += (
-        f"; it drains in about {lasting(waiting / net)}" if net > 0 else "; it does not shrink"
+        f". The backlog will clear in about {lasting(waiting / net)}"
+        if net > 0
+        else ". The backlog is not shrinking"
     )
     if net <= 0 or waiting / net < DRAIN_SECONDS or queue.may_hang:
-        return f"{evidence}. {cause}"
-    what = "a backlog drains slowly"
+        return f"{evidence}.\n{cause}"
+    what = "the backlog is shrinking slowly"
     return Diagnosis("queue.backlog", Severity.MINOR, what, evidence, cause, watch, since=began)
 
 
 def _deferred(queue: QueueSamples, history: History) -> Diagnosis | str:
     last = max((job.due or 0 for job in history.delayed), default=0)
     evidence = (
-        f"{queue.name}: its rate limit has moved {history.limits.deferred} jobs to delayed; the "
-        f"last delayed job is due in {lasting(last)}"
+        f"{queue.name}: the rate limiter has moved {counted(history.limits.deferred, 'job')} to "
+        f"the delayed state. The last delayed job is due in {lasting(last)}"
     )
     added = queue.after.counter - queue.before.counter
     is_growing = added > 0 and unfinished(queue.after.counts) > unfinished(queue.before.counts)
     if not added:
-        evidence += "; no job was added between the samples"
-    do = "raise the max of the limiter, or add fewer jobs: more workers change nothing"
+        evidence += ". No job was added while Sturdis sampled the queue"
+    do = "increase the limiter's max option, or add fewer jobs. Adding workers will not help"
     why = (
-        "The limiter delays all jobs above its rate, one by one, so a large batch also takes the "
-        "server's CPU until it has been moved."
+        "The limiter delays each job that exceeds the rate individually, so a large batch also "
+        "keeps the server's CPU busy until every job has been moved."
     )
     if is_growing and last >= BURST_SECONDS:
         why = f"Jobs arrive faster than the limiter allows. {why}"
-        return Diagnosis("queue.backlog", Severity.SERIOUS, "a backlog grows", evidence, why, do)
+        return Diagnosis(
+            "queue.backlog", Severity.SERIOUS, "the backlog is growing", evidence, why, do
+        )
     if last < DRAIN_SECONDS:
         return f"{evidence}. {why} If the rate is too low, {do}"
     return Diagnosis(
-        "queue.backlog", Severity.MINOR, "a backlog drains slowly", evidence, why, do, now=True
+        "queue.backlog",
+        Severity.MINOR,
+        "the backlog is shrinking slowly",
+        evidence,
+        why,
+        do,
+        now=True,
     )
 
 
 def _rate(per_second: float) -> str:
-    units = ((1, "a second"), (60, "a minute"), (3600, "an hour"))
+    units = ((1, "/s"), (60, "/min"), (3600, "/h"))
     factor, unit = next((scale for scale in units if per_second * scale[0] >= 1), units[-1])
     jobs = per_second * factor
-    return f"{round(jobs, 1 if jobs < 10 else None):g} {unit}" if per_second else "none"  # noqa: PLR2004
+    return f"{round(jobs, 1 if jobs < 10 else None):g}{unit}" if per_second else "0/s"  # noqa: PLR2004
 
 
 def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> tuple[str, str]:
     """Return what limits the throughput, and the advice."""
     history, samples = queue.history or History(), (queue.before, queue.after)
     limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
-    more_workers = "run more workers, or raise their concurrency"
-    raise_limit = f"raise the rate limit ({limit_option(queue)})"
+    more_workers = "run more workers, or increase their concurrency"
+    raise_limit = f"increase the rate limit (set with {limit_option(queue)})"
     is_counted = limits.used > 0 or any(sample.is_limited for sample in samples)
     # Workers that are the bottleneck always have a job.
     idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if limits.is_reached or idled:
-        limit = f" of {limits.rate[0]} jobs in {limits.rate[1]:g}s" if limits.rate else ""
+        limit = (
+            f" of {counted(limits.rate[0], 'job')} per {limits.rate[1]:g}s" if limits.rate else ""
+        )
         return (
-            f"The queue's rate limit{limit} sets the pace: workers are idle while it is in effect.",
-            f"{raise_limit}, or add fewer jobs: more workers change nothing",
+            (
+                f"The queue's rate limit{limit} is the bottleneck. Workers are idle while the "
+                "limit is in effect."
+            ),
+            f"{raise_limit}, or add fewer jobs. Adding workers will not help",
         )
     if queue.is_at_concurrency:
         return (
-            f"The queue's global concurrency of {limits.concurrency} is used up.",
-            "raise it with queue.setGlobalConcurrency(): more workers change nothing",
+            f"The queue has reached its global concurrency limit of {limits.concurrency}.",
+            "increase the limit with queue.setGlobalConcurrency(). Adding workers will not help",
         )
     capacity = _capacity(history, max(active), len(activity.workers_of(queue.queue)), throughput)
     if is_counted:
-        causes = possible(("the queue's rate limit is reached", "the workers are too few"))
+        causes = possible(("the queue has reached its rate limit", "there are too few workers"))
         return (
-            f"{capacity} {causes}",
-            f"unless the limit is about this rate, {more_workers}\n{raise_limit}",
+            f"{capacity}\n{causes}",
+            (
+                "compare the queue's rate limit with the rate at which jobs are picked up\n"
+                f"If they are about equal, {raise_limit}\nOtherwise, {more_workers}"
+            ),
         )
-    return f"The workers are too few or too slow. {capacity}", more_workers
+    return f"There are too few workers, or they are too slow. {capacity}", more_workers
 
 
 def _capacity(history: History, active: int, workers: int, throughput: Rates) -> str:
-    text = f"Active jobs: {active}" + (f", on {counted(workers, 'worker')}." if workers else ".")
+    text = f"{jobs_are(active)} active" + (f" on {counted(workers, 'worker')}." if workers else ".")
     # Jobs from before the backlog may have been faster, which is often its cause.
     window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:
         usual = median(durations)
-        text += f" A job takes {lasting_precisely(usual)}"
+        text += f" A typical job takes {lasting_precisely(usual)}"
         needed = throughput.arriving * usual
-        text += f", so the arrivals need {needed:.0f} at once." if needed > active + 1 else "."
+        text += (
+            f", so keeping up requires a total concurrency of {needed:.0f}."
+            if needed > active + 1
+            else "."
+        )
     return text
 
 
@@ -209,7 +233,9 @@ def _until_full(queue: QueueSamples, activity: ServerActivity, growth: float) ->
     room = activity.number("maxmemory") - counted_memory(activity.after)
     if room <= 0 or not (size and jobs) or growth <= 0:
         return ""
-    return f"; at this rate the backlog fills maxmemory in {lasting(room * jobs / size / growth)}"
+    return (
+        f". At this rate, the server will reach maxmemory in {lasting(room * jobs / size / growth)}"
+    )
 
 
 STARVED_SECONDS, OVERTAKEN = 60, 10
@@ -234,17 +260,20 @@ def starved(
     waited = min((last.waited, *returned))
     if len(waits) < OVERTAKEN or waited < max(STARVED_SECONDS, OVERTAKEN * median(waits)):
         return
+    count = queue.after.counts.get("prioritized", 0)
     yield Diagnosis(
         "jobs.starved",
         Severity.SERIOUS,
-        "jobs with a priority are overtaken by newer ones",
-        f"{queue.name}: {queue.after.counts.get('prioritized', 0)} prioritized jobs wait, job "
-        f"{printable(last.id)} for {lasting(waited)}; those that run waited "
-        f"{lasting_precisely(max(0, median(waits)))}",
-        "Jobs without a priority go before all that have one, and then the lower number first. "
-        "The others only run when none of those waits.",
-        "give every job of the queue a priority, or use a queue of its own\n"
-        f"{queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}    lists them",
+        "prioritized jobs are being starved by newer jobs",
+        f"{queue.name}: {counted(count, 'prioritized job is', 'prioritized jobs are')} "
+        f"waiting. Job {printable(last.id)} has waited {lasting(waited)}. Jobs that were "
+        f"picked up recently waited only about {lasting_precisely(max(0, median(waits)))}",
+        "Jobs without a priority run before all prioritized jobs. Among prioritized jobs, "
+        "lower numbers run first. A job is picked up only when no job with a higher priority "
+        "is waiting.",
+        "give every job in the queue a priority, or move these jobs to a separate queue\n"
+        "List the prioritized jobs:\n"
+        f"  {queue_task(commands, 'find', queue.queue, '--state', 'prioritized')}",
         since=since(activity, waited) if activity else None,
     )
 
@@ -268,24 +297,30 @@ def overlong(
     durations = history.durations
     if len(durations) < FEWEST_DURATIONS:
         if (oldest := max(ages.values(), default=0)) >= UNUSUAL_SECONDS:
-            yield f"{queue.name}: its oldest active job has been running for {lasting(oldest)}"
+            yield f"{queue.name}: the oldest active job has been running for {lasting(oldest)}"
         return
     usual = max(OVERLONG_SECONDS, OVERLONG_FACTOR * max(durations))
     if not (old := {job: age for job, age in ages.items() if age >= usual}):
         return
-    causes = ["it awaits something that never answers", "it is a longer kind of job"]
+    causes = [
+        "the processor is waiting for a response that never arrives",
+        "this type of job normally takes longer",
+    ]
     if queue.after.is_of_bull:
-        causes.insert(1, "it never calls done()")
+        causes.insert(1, "the processor never calls done()")
     show = queue_task(commands, "show", queue.queue, max(old, key=old.__getitem__))
     yield Diagnosis(
         "jobs.overlong",
         Severity.SERIOUS if queue.stands_still else Severity.MINOR,
-        "active jobs run far longer than usual",
-        f"{queue.name}: {len(old)} of {queue.after.counts.get('active', 0)} active jobs have run "
-        f"for up to {lasting(max(old.values()))} ({some(old)}); the last {len(durations)} that "
-        f"completed took at most {lasting_precisely(max(durations))}",
-        "A job has no timeout: it keeps its lock and its worker's slot until the processor "
-        f"returns. {possible(causes)}",
-        f"{show}    shows the oldest. {RESTART}",
+        "active jobs are running much longer than usual",
+        f"{queue.name}: {len(old)} of "
+        f"{counted(queue.after.counts.get('active', 0), 'active job')} ({some(old)}) "
+        f"{'has' if len(old) == 1 else 'have'} been running for up to "
+        f"{lasting(max(old.values()))}. The last {len(durations)} completed jobs took at most "
+        f"{lasting_precisely(max(durations))}",
+        "Jobs have no timeout by default. A job keeps its lock and its worker slot until the "
+        "processor returns.\n"
+        f"{possible(causes)}",
+        f"inspect the oldest job:\n  {show}\n{RESTART}",
         since=since(activity, max(old.values())) if activity else None,
     )

@@ -15,7 +15,7 @@ from sturdis.health.doctor.judge.workers import (
 )
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting
+from sturdis.text.units import counted, lasting
 
 __all__ = [
     "CHECK_SECONDS", "LONG_SECONDS", "NOT_NOW", "RECONNECT_SECONDS", "WORKERS_SHOWN", "explain",
@@ -81,28 +81,29 @@ def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
 
 
 STOP_ONE_WORKER = (
-    "if a shutdown handler calls queue.pause(), the next deployment pauses all workers again"
+    "If a shutdown handler calls queue.pause(), the next deployment will pause all workers again"
 )
 
 
 def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
     waited, unserved = queue.standstill.waited, workers.unserved_for(queue)
-    oldest = f"; the next one was added {lasting(waited)} ago" if waited else ""
+    oldest = f". The next job in line was added {lasting(waited)} ago" if waited else ""
     # Bull records no events, and those of BullMQ are trimmed.
     pauses = queue.history.of_kind("paused") if queue.history else []
     held = min(pauses[-1].age, unserved) if pauses and unserved is not None else unserved
     by = queue.after.paused_by
     quoted = by.replace("`", "'")  # in backticks it is not wrapped, so it cannot start a line
-    close = f"call {'queue' if queue.after.is_of_bull else 'worker'}.close() there instead"
-    who = f"It was paused `{quoted}`" if by else "Somebody paused it"
+    close = f"Call {'queue' if queue.after.is_of_bull else 'worker'}.close() in the handler instead"
+    who = f"The queue was paused `{quoted}`" if by else "A user or an application paused the queue"
     return Diagnosis(
         "queue.paused",
         Severity.CRITICAL if (unserved or 0) >= LONG_SECONDS else Severity.MINOR,
         "jobs are waiting in a paused queue",
         f"{queue.name}: {jobs_are(queue.after.held)} waiting{oldest}",
-        f"{who}. It stays paused until it is resumed, also if workers or the server are restarted.",
-        f"{queue_task(commands, 'resume', queue.queue)}    if nobody needs the pause any more"
-        + ("" if by else f"\n{STOP_ONE_WORKER}; {close}"),
+        f"{who}. It stays paused until you resume it, even if the workers or the server restart.",
+        "if the pause is no longer needed, resume the queue:\n"
+        f"  {queue_task(commands, 'resume', queue.queue)}"
+        + ("" if by else f"\n{STOP_ONE_WORKER}. {close}"),
         since=since(activity, held),
         now=True,
     )
@@ -112,50 +113,58 @@ def _refused(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
     return Diagnosis(
         "workers.refused",
         Severity.CRITICAL,
-        "jobs are waiting, and memory is too full to fetch them",
-        f"{workers.standstill(queue, activity)}; {memory.used(activity)} are in use",
-        "To fetch a job a worker writes. At maxmemory that is refused.",
+        "workers cannot pick up jobs because memory is full",
+        f"{workers.standstill(queue, activity)}. Memory in use: {memory.used(activity)}",
+        "Picking up a job requires a write, and Redis refuses writes when it reaches maxmemory.",
         NOT_NOW,
         since=since(activity, workers.unserved_for(queue)),
     )
 
 
 HANGS = (
-    "they hang: in a request without a timeout, a promise that never settles, or waiting "
-    "for a job of the same queue"
+    "they may be stuck on a request without a timeout, on a promise that never settles, or on "
+    "another job in the same queue"
 )
 
-FREE_SLOTS = "If the workers' concurrency is higher, they are stuck: restart them"
+FREE_SLOTS = (
+    "If the workers' total concurrency is higher than the number of active jobs, the workers are "
+    "stuck and need a restart"
+)
 
 RESTART = (
-    "If they hang, restart the workers: the jobs then stall, and run again unless they exceed "
-    "maxStalledCount (1 by default, 0 in n8n). Give the job a timeout"
+    "If the jobs are stuck, restart the workers. The jobs will stall and then run again, unless "
+    "they exceed maxStalledCount (1 by default, 0 in n8n)\n"
+    "Add a timeout to the processor, so that a job cannot hang forever"
 )
-"""Advice about active jobs that do not end."""
+"""Advice about active jobs that never finish."""
 
 
 def _maxed(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | str:
     connected = activity.workers_of(queue.queue)
     limit, busy = queue.history.limits.concurrency if queue.history else 0, queue.standstill.busy
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its global concurrency of "
-        f"{limit}, which active jobs use up"
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting because the queue has reached its "
+        f"global concurrency limit of {limit}"
     )
     if busy is not None:
-        evidence += f"; the last of these was fetched {lasting(busy)} ago"
+        evidence += f". The most recent active job was picked up {lasting(busy)} ago"
     if free := sum(worker.blocks for worker in connected):
-        evidence += f"; {free} of {len(connected)} workers have free slots"
+        evidence += f". Workers with free slots: {free} of {len(connected)}"
     if busy is None or busy < LONG_SECONDS:
         return evidence
     return Diagnosis(
         "queue.concurrency",
         Severity.SERIOUS,
-        "the queue's global concurrency holds jobs back",
+        "jobs are blocked by the queue's global concurrency limit",
         evidence,
-        "queue.setGlobalConcurrency() limits the active jobs of all workers together, so further "
-        "workers change nothing. It is stored in Redis, and stays when the call is removed.",
-        f"{_find_active(queue, commands)}    lists the active jobs. {RESTART}. If they are meant "
-        "to take so long, raise the limit, or call queue.removeGlobalConcurrency()",
+        "queue.setGlobalConcurrency() limits the number of active jobs across all workers, so "
+        "adding workers does not help. The limit is stored in Redis, and stays in effect after "
+        "you remove the call from your code.",
+        "list the active jobs:\n"
+        f"  {_find_active(queue, commands)}\n"
+        f"{RESTART}\n"
+        "If the jobs are expected to take this long, increase the limit or call "
+        "queue.removeGlobalConcurrency()",
         since=since(activity, min(busy, queue.standstill.waited or busy)),
     )
 
@@ -165,8 +174,8 @@ def _find_active(queue: QueueSamples, commands: Commands) -> str:
 
 
 CALL_DONE = (
-    "No completed job is seen, and Bull waits for done() if the processor has a second parameter, "
-    "even an async one; remove that parameter or call it"
+    "No completed job was found. If the processor takes a second parameter, Bull waits for "
+    "done() to be called, even in an async function. Call done(), or remove that parameter"
 )
 
 
@@ -183,26 +192,42 @@ def _busy(
     if still.busy is None:
         return None
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while its workers are busy with "
-        f"{active}; the last of these was fetched {lasting(still.busy)} ago"
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting while the workers are busy with "
+        f"{counted(active, 'active job')}. The most recent active job was picked up "
+        f"{lasting(still.busy)} ago"
     )
     if not connected:
-        evidence += "; no connection has a worker's name, so they may have just stopped"
-    done = f"{CALL_DONE}. " if _may_lack_done(queue) else ""
-    hangs = f"{HANGS}, or for a call of done()" if queue.after.is_of_bull else HANGS
+        evidence += (
+            ". No connection is identified as a worker, so the workers may have just stopped"
+        )
+    done = f"{CALL_DONE}\n" if _may_lack_done(queue) else ""
+    hangs = (
+        f"{HANGS}. The processor may also never call done()" if queue.after.is_of_bull else HANGS
+    )
     if still.busy < LONG_SECONDS:
-        return f"{evidence}. {done}If they should be done by now, {hangs}. {FREE_SLOTS}"
+        return (
+            f"{evidence}.\n"
+            f"{done}If the active jobs should have finished by now, {hangs}. {FREE_SLOTS}"
+        )
     return Diagnosis(
         "workers.busy",
         Severity.SERIOUS,
-        "jobs are waiting, and all workers are busy with long jobs",
+        "jobs are waiting because all workers are busy with long-running jobs",
         evidence,
-        f"These jobs are locked. Unless they are meant to take so long, {hangs}. {FREE_SLOTS}."
+        (
+            "The active jobs still hold their locks. If they are not expected to take this long, "
+            f"{hangs}. {FREE_SLOTS}."
+        )
         if queue.after.is_worked_on
-        else "The locks of these jobs have expired, and the workers are connected: they compute "
-        "without a pause, or hang.",
-        f"{_find_active(queue, commands)}    lists them. {done}{RESTART}. If they are meant to "
-        "take so long, run more workers, or raise their concurrency",
+        else (
+            "The locks on the active jobs have expired, although the workers are connected. The "
+            "workers are either blocked by CPU-intensive code or stuck."
+        ),
+        "list the active jobs:\n"
+        f"  {_find_active(queue, commands)}\n"
+        f"{done}{RESTART}\n"
+        "If the jobs are expected to take this long, run more workers or increase their "
+        "concurrency",
         since=since(activity, min(still.busy, still.waited or still.busy)),
     )
 
@@ -214,7 +239,8 @@ def limit_option(queue: QueueSamples) -> str:
         return "rateLimit()"
     if limits.rate:
         return "queue.setGlobalRateLimit()"
-    return f"the limiter option of the {'queue' if queue.after.is_of_bull else 'workers'}"
+    owner = "queue's" if queue.after.is_of_bull else "workers'"
+    return f"the {owner} limiter option"
 
 
 def _limited(
@@ -222,26 +248,31 @@ def _limited(
 ) -> Diagnosis | str:
     limits = queue.history.limits if queue.history else Limits()
     evidence = (
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its rate limit, which ends in "
-        f"{lasting(seconds)}"
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for the rate limit, which expires "
+        f"in {lasting(seconds)}"
     )
-    why = "The queue has had as many jobs as its limiter allows."
+    why = "The queue has processed as many jobs as its limiter allows in the current time window."
     if limits.is_manual:
         evidence += " (set by rateLimit())"
-        why = "The application called rateLimit(), which takes milliseconds from now."
+        why = (
+            "The application called rateLimit(). Its argument is a duration in milliseconds, not "
+            "a timestamp."
+        )
     elif limits.used:
-        evidence += f" (jobs in this window: {limits.used})"
+        evidence += f" ({counted(limits.used, 'job')} in the current window)"
     if seconds < LONG_SECONDS:
         return evidence
     end = on_key(commands, queue.queue, "del", "limiter")
     return Diagnosis(
         "queue.limited",
         Severity.MINOR,
-        "a rate limit holds jobs back",
+        "jobs are blocked by a rate limit",
         evidence,
         why,
-        f"if that is not meant, {end}    ends the limit; restart workers that still sleep. The "
-        f"application's code sets the next one, with {limit_option(queue)}",
+        "if this is not intended, clear the current limit:\n"
+        f"  {end}\n"
+        "Then restart the workers that remain idle\n"
+        f"Your application sets the limit with {limit_option(queue)}, so change it there too",
         since=since(activity, workers.unserved_for(queue)),
         now=True,
     )
