@@ -1,4 +1,4 @@
-"""The kinds of problem that `queues check` finds, with their effects and cures."""
+"""The kinds of problem that `queues check` finds, with their effects and fixes."""
 
 from collections.abc import Mapping
 from enum import Enum
@@ -94,7 +94,7 @@ class Cure(NamedTuple):
     """A suggested fix for a problem."""
 
     words: tuple[str, ...]
-    """What follows `sturdis`, without the target; empty: the cure is in the application."""
+    """The arguments of `sturdis`, without the target; empty if the fix is in the application."""
     note: str
 
 
@@ -132,7 +132,9 @@ _IF_NOT_YOURS = (
     ),
 )
 OR_IN_BULLMQ = " or, in BullMQ, removeJobScheduler(id)"
-"""The part of a cure that does not apply to a queue of Bull."""
+"""The part of a fix that does not apply to a Bull queue."""
+JOB_GONE = "is gone"
+"""Ends the evidence of a stale deduplication key whose job no longer exists."""
 _REMOVE_SCHEDULER = (
     "",
     f"remove the unwanted schedulers with queue.removeRepeatableByKey(key){OR_IN_BULLMQ}",
@@ -142,31 +144,24 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.KEY_TYPE: Description(
         Severity.JOBS,
         "{count} key|keys in {queue} has|have the wrong Redis type",
-        (
-            "BullMQ's scripts fail with WRONGTYPE. Another program or a custom jobId is using the "
-            "key name."
-        ),
+        "BullMQ's scripts fail with WRONGTYPE. Another program or a custom jobId is using the "
+        "key name.",
         (("", "find out what writes the key, then move it out of the way with RENAME"),),
     ),
     Kind.JOB_CONFLICT: Description(
         Severity.JOBS,
-        (
-            "{count} job|jobs in {queue} conflicts|conflict with another queue over a hash under "
-            "{related}"
-        ),
-        (
-            f"{_OVERWRITES} Sturdis cannot determine which queue a hash belongs to, so it "
-            "never moves "
-            "or deletes it. If no client uses keyPrefix, this queue's own hashes have been lost."
-        ),
+        "{count} job|jobs in {queue} conflicts|conflict with another queue over a hash under "
+        "{related}",
+        f"{_OVERWRITES} Sturdis cannot determine which queue a hash belongs to, so it never "
+        "moves or deletes it. If no client uses keyPrefix, this queue's own hashes have been "
+        "lost.",
         (
             ("", "replace keyPrefix with BullMQ's prefix option (prefix: '{prefix}')"),
             (
                 "",
                 (
-                    "inspect the hashes with HGETALL. If they contain another queue's "
-                    "data, add this "
-                    "queue's jobs again"
+                    "inspect the hashes with HGETALL. If they contain another queue's data, add "
+                    "this queue's jobs again"
                 ),
             ),
             (
@@ -177,14 +172,10 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     ),
     Kind.JOB_SHARED: Description(
         Severity.JOBS,
-        (
-            "{count} job|jobs in {queue} conflicts|conflict with {related}, which lists the same "
-            "ID|IDs without the hash|hashes"
-        ),
-        (
-            f"{_OVERWRITES} If the other queue's clients use keyPrefix, these jobs may contain its "
-            "data."
-        ),
+        "{count} job|jobs in {queue} conflicts|conflict with {related}, which lists the same "
+        "ID|IDs without the hash|hashes",
+        f"{_OVERWRITES} If the other queue's clients use keyPrefix, these jobs may contain its "
+        "data.",
         (("check {related}", "check the other queue to see how to resolve the conflict"),),
     ),
     Kind.JOB_DISPLACED: Description(
@@ -200,16 +191,14 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.JOB_MISSING: Description(
         Severity.JOBS,
         "{count} unfinished job|jobs in {queue} has|have no data",
-        (
-            "Workers receive an empty job. The job's hash may have been deleted or evicted, or it "
-            "may have expired."
-        ),
+        "Workers receive an empty job. The job's hash may have been deleted or evicted, or it "
+        "may have expired.",
         ((_REPAIR, "remove the IDs (the data can only be recovered from a backup)"),),
     ),
     Kind.JOB_LOST: Description(
         Severity.JOBS,
         "{count} unfinished job|jobs in {queue} is|are not in any state",
-        f"The job data exists, but no worker will fetch it. {_SWALLOWS}",
+        f"The job data exists, but no worker will pick up these jobs. {_SWALLOWS}",
         (
             (f"{_REPAIR} --lost-jobs requeue", "requeue the jobs"),
             (f"{_REPAIR} --lost-jobs drop", "or delete them"),
@@ -227,7 +216,7 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.JOB_STRANDED: Description(
         Severity.JOBS,
         "{count} job|jobs in {queue} is|are in the `paused` list, but the queue is not paused",
-        "Workers never fetch jobs from that list.",
+        "Workers never pick up jobs from that list.",
         (("resume {queue}", "move the jobs to the wait list"),),
     ),
     Kind.JOB_TWICE: Description(
@@ -245,10 +234,8 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.CHILD_FAILED: Description(
         Severity.JOBS,
         "{count} parent|parents in {queue} is|are waiting for a child that has failed",
-        (
-            f"{_FOR_EVER} To prevent this, set failParentOnFailure or ignoreDependencyOnFailure on "
-            "the children."
-        ),
+        f"{_FOR_EVER} To prevent this, set failParentOnFailure or ignoreDependencyOnFailure on "
+        "the children.",
         (_RETRY, (_RELEASE[0], f"or {_RELEASE[1]}"), _FAIL),
     ),
     Kind.CHILD_GONE: Description(
@@ -297,15 +284,13 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.SCHEDULER_OVERDUE: Description(
         Severity.JOBS,
         "{count} scheduler|schedulers in {queue} is|are overdue",
-        "No worker has fetched the next job. Runs are skipped until a worker does.",
+        "No worker has picked up the next job. Runs are skipped until a worker does.",
         (("show {queue}", "check the queue's workers and backlog"),),
     ),
     Kind.SCHEDULER_DUPLICATE: Description(
         Severity.JOBS,
-        (
-            "{count} scheduler|schedulers in {queue} has|have the same name, data and schedule as "
-            "another scheduler"
-        ),
+        "{count} scheduler|schedulers in {queue} has|have the same name, data and schedule as "
+        "another scheduler",
         "Their IDs are missing, or differ only in a timestamp. Each duplicate runs the job again.",
         (_REMOVE_SCHEDULER,),
     ),
@@ -324,10 +309,8 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.FINISHED_ORPHAN: Description(
         Severity.LEAK,
         "{count} finished job|jobs in {queue} is|are not in any state",
-        (
-            "These jobs have run, but automatic removal and queue.clean() will never delete them. "
-            f"{_SWALLOWS}"
-        ),
+        "These jobs have run, but automatic removal and queue.clean() will never delete them. "
+        f"{_SWALLOWS}",
         ((_REPAIR, "delete the leaked jobs"),),
     ),
     Kind.REMNANT: Description(
@@ -356,45 +339,35 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     ),
     Kind.SCHEDULER_SIMILAR: Description(
         Severity.NOTE,
-        (
-            "{count} repeatable job|jobs in {queue} has|have the same name and data, but different "
-            "schedules"
-        ),
+        "{count} repeatable job|jobs in {queue} has|have the same name and data, but different "
+        "schedules",
         "Changing the schedule of a repeatable job adds a new one, and the old one keeps firing.",
         (_REMOVE_SCHEDULER,),
     ),
     Kind.SCHEDULER_RANDOM_IDS: Description(
         Severity.NOTE,
         "{count} schedulers in {queue} differ only by a UUID in their IDs",
-        (
-            "This is fine if each ID identifies something, such as a tenant. If your application "
-            "generates a new ID on every start, each start adds a duplicate scheduler."
-        ),
+        "This is fine if each ID identifies something, such as a tenant. If your application "
+        "generates a new ID on every start, each start adds a duplicate scheduler.",
         (),
     ),
     Kind.SCHEDULER_ENDING: Description(
         Severity.NOTE,
-        (
-            "{count} scheduler|schedulers in {queue} has|have no next job, although the "
-            "end date is "
-            "in the future"
-        ),
+        "{count} scheduler|schedulers in {queue} has|have no next job, although the "
+        "end date is "
+        "in the future",
         "This is expected only if the cron pattern does not match again before that date.",
         (("", "if the scheduler should still fire, upsert it again"),),
     ),
     Kind.SCHEDULER_STOPPED: Description(
         Severity.NOTE,
-        (
-            "{count} scheduler|schedulers in {queue} has|have no next job, possibly "
-            "because a limit "
-            "was reached"
-        ),
-        (
-            "The `limit` option was stored only on the last job, so Sturdis cannot "
-            "determine whether "
-            "the stop was planned. Restarting would lose the limit, so `queues repair` skips these "
-            "schedulers."
-        ),
+        "{count} scheduler|schedulers in {queue} has|have no next job, possibly "
+        "because a limit "
+        "was reached",
+        "The `limit` option was stored only on the last job, so Sturdis cannot "
+        "determine whether "
+        "the stop was planned. Restarting would lose the limit, so `queues repair` skips these "
+        "schedulers.",
         (("", "if the scheduler should still fire, add it again from your application"),),
     ),
     Kind.JOB_GROUPED: Description(
@@ -406,19 +379,15 @@ DESCRIPTIONS: Mapping[Kind, Description] = {
     Kind.DEDUPLICATION_UNPROVEN: Description(
         Severity.NOTE,
         "{count} key|keys under {queue} may be left over from deduplicated jobs",
-        (
-            "There is no evidence that BullMQ wrote these keys. If it did, new jobs with the same "
-            "deduplication ID are ignored."
-        ),
+        "There is no evidence that BullMQ wrote these keys. If it did, new jobs with the same "
+        "deduplication ID are ignored.",
         (_IF_NOT_YOURS,),
     ),
     Kind.UNPROVEN: Description(
         Severity.NOTE,
         "{count} ID|IDs under {queue} has|have keys that look like leftovers of a removed job",
-        (
-            "There is no evidence that a job ever had these IDs, so the keys may belong to another "
-            "program. If such a key is a hash, adding a job with that jobId is silently ignored."
-        ),
+        "There is no evidence that a job ever had these IDs, so the keys may belong to another "
+        "program. If such a key is a hash, adding a job with that jobId is silently ignored.",
         (_IF_NOT_YOURS,),
     ),
     Kind.UNKNOWN_KEYS: Description(
@@ -458,8 +427,13 @@ class Problem(Struct, frozen=True):
 
     @property
     def ids(self) -> tuple[str, str]:
-        """The names by which `--ignore` accepts it: its kind, and its id in `doctor`."""
+        """The names that `--ignore` matches: its kind, and its id in `doctor`."""
         return self.kind.value, FINDING_IDS.get(self.kind, self.kind.value)
+
+    @property
+    def is_job_gone(self) -> bool:
+        """Whether the first example is a stale deduplication key whose job no longer exists."""
+        return self.kind is Kind.DEDUPLICATION_STALE and self.evidence.endswith(JOB_GONE)
 
     @property
     def severity(self) -> Severity:

@@ -1,4 +1,4 @@
-"""Known defects of the releases of BullMQ that strand, lose or double jobs."""
+"""Known bugs in BullMQ versions that strand, lose or duplicate jobs."""
 
 import re
 from collections.abc import Sequence
@@ -86,7 +86,7 @@ OF_BULLMQ = _table(
     (Symptom.OVERDUE, (5, 4, 1), (5, 7, 1), "bullmq#2466",
      "on Redis before 7.0.8, a worker that is waiting for a delayed job may block forever"),
     (Symptom.BEHIND_LONG_JOB, (4, 14, 0), (5, 53, 3), "bullmq#3289",
-     "a worker that hits its rate limit fetches no jobs until its active jobs have finished"),
+     "a worker that hits its rate limit picks up no jobs until its active jobs have finished"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 1), "BullMQ 5.34.1",
      "retrying a scheduler's job schedules the next job twice"),
     (Symptom.EXTRA_RUN, SCHEDULERS, (5, 34, 6), "bullmq#2991",
@@ -101,7 +101,7 @@ OF_BULLMQ = _table(
      "an upsert schedules nothing if an active or finished job already has the next job's ID"),
     (Symptom.UNLISTED_NEXT_JOB, SCHEDULERS, (5, 53, 1), "bullmq#3272",
      ("an upsert removes the next job from the queue but keeps its hash, which can stop the "
-"scheduler")),
+      "scheduler")),
     (Symptom.PARENT_NOT_FAILED, (5, 0, 0), (5, 42, 0), "bullmq#3098",
      "failParentOnFailure does not fail a parent that is not yet in waiting-children"),
     (Symptom.PARENT_NOT_RELEASED, (4, 4, 0), (5, 12, 6), "bullmq#2708",

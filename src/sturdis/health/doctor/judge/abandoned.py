@@ -18,10 +18,13 @@ MIN_QUEUES = 1_000
 MIN_QUEUES_READ = 250
 """Minimum number of unused queues from which their share is extrapolated to the unread queues."""
 
-NO_EXPIRY = "give these keys no expiry, and do not let the server evict them: that also hits jobs"
+NO_EXPIRY = (
+    "do not set an expiry on these keys, and do not let the server evict them. That would also "
+    "delete jobs"
+)
 ONE_QUEUE = (
-    "use one queue for all of them, and put the order or user into the job's data. Then "
-    "obliterate() each former queue for which getJobCounts() shows no job"
+    "Use a single queue, and put the order or user ID in the job's data. Then call obliterate() "
+    "on each old queue for which getJobCounts() shows no jobs"
 )
 
 
@@ -49,24 +52,27 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
         return
     empty = [queue for queue in unused if not any(queue.after.counts.values())]
     evidence = (
-        f"{len(unused):,} queues have no worker and no unfinished job, such as {unused[0].name} "
-        f"and {unused[-1].name}; {len(empty):,} of them are empty"
+        f"{len(unused):,} queues have no workers and no unfinished jobs, for example "
+        f"{unused[0].name} and {unused[-1].name}. Completely empty: {len(empty):,}"
     )
     if activity.coverage.unread:
-        evidence += f"; {activity.coverage.unread:,} more names were not read"
+        evidence += f". Possible queues that were not read: {activity.coverage.unread:,}"
     steps = [NO_EXPIRY]
     # `queues repair` needs a job or an event to tell for how long a queue has been unused.
     dated = [queue for queue in unused if queue.after.events or any(queue.after.counts.values())]
     if dated:
         repair = queue_task(commands, "repair", dated[0].queue, "--abandoned")
-        steps.append(f"{repair}    saves and deletes the named queues if unused for a week")
+        steps.append(
+            "To export and delete queues that have been unused for a week, pass their names to:\n"
+            f"  {repair}"
+        )
     yield Diagnosis(
         "queues.abandoned",
         Severity.MINOR,
-        "very many queues look abandoned",
+        "a large number of queues appear to be abandoned",
         evidence,
-        "A queue's keys stay after close(). An application that opens a queue for each order, user "
-        "or request fills the memory with them.",
+        "A queue's keys stay in Redis after close(). An application that creates a queue for "
+        "each order, user or request eventually fills memory with them.",
         "\n".join((*steps, ONE_QUEUE)),
     )
 
@@ -78,6 +84,7 @@ def without_expiry_advice(diagnosis: Diagnosis, facts: ServerFacts) -> Diagnosis
         return diagnosis
     return replace(
         diagnosis,
-        why=f"{diagnosis.why} These look like the id counters that abandoned queues of Bull leave.",
-        do=f"if they are, {NO_EXPIRY}\n{ONE_QUEUE}",
+        why=f"{diagnosis.why} These keys look like the ID counters that abandoned Bull queues "
+        "leave behind.",
+        do=f"if these are Bull's ID counters, {NO_EXPIRY}\n{ONE_QUEUE}",
     )

@@ -1,4 +1,4 @@
-"""Reads what a server's connections show of workers and producers.
+"""Infers the state of workers and producers from a server's connections.
 
 A worker has two connections, which it opens together: a named one for its blocking read, and an
 unnamed one for its scripts. A producer has one, which looks like the second.
@@ -16,7 +16,7 @@ from sturdis.health.doctor.judge.advice import some
 from sturdis.model import replies
 from sturdis.model.bullmq.queues import FINISHED, WORKERS_WAIT_IN, Queue, unfinished
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting, printable
+from sturdis.text.units import counted, lasting, printable
 
 POLL_SECONDS = 12
 """Longest blocking read of a worker with default options, and some tolerance."""
@@ -85,8 +85,8 @@ def _reads_ahead(worker: Client) -> bool:
 
 
 BLOCKS_FOR = (
-    "An idle worker waits for a reply for drainDelay (5s), and for up to 10s if there are "
-    "delayed jobs."
+    "An idle worker blocks for drainDelay (5s by default) while it waits for a job, or for up to "
+    "10s if there are delayed jobs."
 )
 
 
@@ -95,13 +95,14 @@ def _cut(queue: Queue, workers: Sequence[Client], seconds: float) -> Diagnosis:
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
-        "workers lose their connection during each blocking read",
-        f"{queue}: the reading connection of {len(workers)} of its workers (at "
-        f"{some({worker.host for worker in workers})}) was cut in its first read and opened again, "
-        f"{lasting(seconds)} after the last time; their other connections stay",
-        f"{BLOCKS_FOR} A shorter read timeout, of the client or of a proxy, takes "
-        "that for a dead connection. The worker logs an error each time, and may fetch jobs late.",
-        f"{library.change('socket_timeout')}\nif there is a proxy, raise its timeout likewise",
+        "workers are disconnected during every blocking read",
+        f"{queue}: the blocking connection of {counted(len(workers), 'worker')} (at "
+        f"{some({worker.host for worker in workers})}) was closed during its first read, and "
+        f"reopened {lasting(seconds)} after the previous connection was opened. The workers' "
+        "other connections stayed open",
+        f"{BLOCKS_FOR} If the client or a proxy has a shorter read timeout, it treats the "
+        "connection as dead. The worker logs an error each time, and may pick up jobs late.",
+        f"{library.change('socket_timeout')}\nIf you use a proxy, increase its timeout too",
     )
 
 
@@ -110,11 +111,12 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
     return Diagnosis(
         "workers.timeout",
         Severity.SERIOUS,
-        "workers give up their blocking read before the server answers",
-        f"{queue}: {len(workers)} of its workers (at {some({worker.host for worker in workers})}) "
-        "have sent further commands while their read is still blocked",
-        f"{BLOCKS_FOR} With a shorter timeout for commands it logs an error and reads again. "
-        "The abandoned read takes the signal for the next job, which then starts late.",
+        "workers time out on their blocking read before the server replies",
+        f"{queue}: {counted(len(workers), 'worker')} (at "
+        f"{some({worker.host for worker in workers})}) sent more commands while a blocking read "
+        "was still pending",
+        f"{BLOCKS_FOR} With a shorter command timeout, the worker logs an error and starts a new "
+        "read. The abandoned read consumes the signal for the next job, so that job starts late.",
         library.change("command_timeout"),
     )
 
@@ -164,8 +166,8 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
     if history.last_work is not None and history.last_work < age - 1:
         return ""
     return (
-        f"this server was a replica before, and no job was fetched since {newest.host} became its "
-        f"replica {lasting(age)} ago"
+        f"this server used to be a replica, and no job has been picked up since {newest.host} "
+        f"became its replica {lasting(age)} ago"
     )
 
 
@@ -175,8 +177,8 @@ RESYNC_SECONDS = 60
 
 def was_never_asked(activity: ServerActivity) -> bool:
     """Return whether the server's statistics count scripts, but no worker's blocking read."""
-    counted = {name.removeprefix("cmdstat_") for name in activity.after}
-    return bool(counted & {"eval", "evalsha"}) and counted.isdisjoint(WORKERS_WAIT_IN)
+    called = {name.removeprefix("cmdstat_") for name in activity.after}
+    return bool(called & {"eval", "evalsha"}) and called.isdisjoint(WORKERS_WAIT_IN)
 
 
 def missing_producers(activity: ServerActivity) -> Iterator[str]:
@@ -198,11 +200,13 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
     ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
     if ages and min(ages) < SETTLE_SECONDS:
         return
-    last = f", and the last job was added {lasting(min(ages))} ago" if ages else ""
+    last = f" The last job was added {lasting(min(ages))} ago." if ages else ""
     yield (
-        f"workers wait for jobs of {some(queue.name for queue in served)}, but no producer has a "
-        f"connection of its own{last}. If your application adds jobs now, they go to another "
-        "server: compare the address that its host name resolves to with that of the workers"
+        f"workers are waiting for jobs in {some(queue.name for queue in served)}, but no separate "
+        f"producer connection was found.{last}\n"
+        "If your application is adding jobs right now, they are going to a different server. "
+        "Check that the Redis hostname resolves to the same address for your producers and your "
+        "workers"
     )
 
 
@@ -235,18 +239,19 @@ def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
         if count >= FEW and len(completed) >= FEW and worker not in good:
             yield (
                 f"{queue.name}: {_named({worker})} failed {count} recent jobs and completed none, "
-                f"unlike {_named(good)}; compare their code and settings"
+                f"while {_named(good)} completed jobs. Compare the workers' code and settings"
             )
     instant, worked = _by_speed(completed)
     is_named = {job.worker for job in instant}.isdisjoint(job.worker for job in worked)
     if min(len(instant), len(worked)) < FEW or not (is_named or len(hosts) > 1):
         return
-    who = _named({job.worker for job in instant}) if is_named else "one of its workers"
+    who = _named({job.worker for job in instant}) if is_named else "one of the workers"
     yield (
-        f"{queue.name}: {len(instant)} recent jobs named {printable(instant[0].name)} completed at "
-        f"once, and {len(worked)} took about {1000 * median(map(_duration, worked)):.0f}ms. If "
-        f"jobs complete without effect, {who} has an empty or outdated processor; workers are "
-        f"connected from {some(set(hosts)) or 'nowhere'}"
+        f"{queue.name}: {len(instant)} recent jobs named {printable(instant[0].name)} completed "
+        f"instantly, while {len(worked)} others took about "
+        f"{1000 * median(map(_duration, worked)):.0f}ms. If jobs are completing without doing "
+        f"their work, {who} is running an empty or outdated processor. Worker hosts: "
+        f"{some(set(hosts)) or 'none connected'}"
     )
 
 
@@ -266,4 +271,5 @@ def _duration(job: Job) -> float:
 
 
 def _named(workers: set[str]) -> str:
-    return f"the worker {some(worker or '(unnamed)' for worker in workers)}"
+    noun = "worker" if len(workers) == 1 else "workers"
+    return f"{noun} {some(worker or '(unnamed)' for worker in workers)}"

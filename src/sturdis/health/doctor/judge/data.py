@@ -1,4 +1,4 @@
-"""Diagnoses a data folder: a damaged append-only file, ignored snapshots and leftover files.
+"""Diagnoses a data directory: a damaged append-only file, ignored snapshots and leftover files.
 
 A running server still has all data in memory, so a rewrite repairs the file without loss. After
 the server stops, only the damaged file is left.
@@ -16,7 +16,7 @@ from sturdis.model.commands import PLAIN, Commands, shell_command
 from sturdis.model.facts import OldSnapshot
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import human_bytes
+from sturdis.text.units import capitalized, counted, human_bytes
 
 MID_WRITE = (Tail.TORN_COMMAND, Tail.OPEN_TRANSACTION)
 """Incomplete endings that are normal for the file that a running server appends to."""
@@ -58,12 +58,13 @@ class DataFiles(Struct, frozen=True):
 
 
 FRAMES_READ = (
-    "each command of the increments was read; they have no checksum, and a wrong byte inside a "
-    "value is not seen"
+    "every command in the incremental AOF files was parsed. These files have no checksum, so a "
+    "corrupt byte inside a value cannot be detected"
 )
-BASE_READ = "the base is whole by its checksum"
+BASE_READ = "the base file's checksum is correct"
 BASE_WITHOUT_CHECKSUM = (
-    "the base has no checksum (rdbchecksum no, or a format below 5); its records follow one another"
+    "the base file has no checksum (rdbchecksum is off, or the RDB version is below 5), so only "
+    "its record structure was checked"
 )
 
 
@@ -74,10 +75,13 @@ def other_form(name: str, steps: str) -> str:
         name: The data file's name.
         steps: The commands that convert the file; empty while a server uses it.
     """
-    form = "an append-only file of Redis 6"
+    form = "a Redis 6 append-only file"
     if name.endswith(".rdb"):
-        form = "a snapshot alone: a server started with appendonly yes would come up empty"
-    return f"{name} is {form}" + (f"; {sturdis()} up does not take it;\n{steps}" if steps else "")
+        form = (
+            "a snapshot without an append-only file. A server with appendonly yes would start empty"
+        )
+    convert = f". `{sturdis()} up` cannot use this file until it is converted\n{capitalized(steps)}"
+    return f"{name} is {form}{convert if steps else ''}"
 
 
 def no_data_folder(folder: str, names: Collection[str], manifests: Collection[str]) -> str:
@@ -90,17 +94,20 @@ def no_data_folder(folder: str, names: Collection[str], manifests: Collection[st
     """
     if guard.MANIFEST in names:
         parent = folder.rpartition("/")[0] or "/"
-        return f"{folder} is a part of a data folder: {PLAIN.sturdis('doctor', '--data', parent)}"
+        return (
+            f"{folder} is a subdirectory of a data directory. Pass its parent instead: "
+            f"{PLAIN.sturdis('doctor', '--data', parent)}"
+        )
     if manifests:
         return (
-            f"{folder} has its append-only file elsewhere, by a server's appenddirname or "
-            f"appendfilename: {', '.join(sorted(manifests))}; only {guard.FOLDER}/{guard.MANIFEST} "
-            "is read here"
+            f"{folder} has its append-only file in a custom location "
+            f"({', '.join(sorted(manifests))}), set by appenddirname or appendfilename. This "
+            f"command only reads {guard.FOLDER}/{guard.MANIFEST}"
         )
     shown = ", ".join(sorted(names)[:3]) or "nothing"
     return (
-        f"{folder} holds no data of Redis or Valkey, found {shown}: {sturdis()} doctor --data DIR, "
-        "with the folder that the server's `dir` names"
+        f"{folder} contains no Redis or Valkey data (found {shown}). Pass the directory from the "
+        f"server's `dir` setting: {sturdis()} doctor --data DIR"
     )
 
 
@@ -135,9 +142,10 @@ def _unsaved(survey: FolderSurvey) -> Diagnosis:
     return Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
-        "do not end the server on the folder: it has data in memory alone",
+        "do not stop the server that uses this directory: it has data that exists only in memory",
         forms.describe(survey),
-        "It writes no append-only file. What its memory holds and no file does ends with it.",
+        "The server does not write an append-only file. Any data that has not been saved to a "
+        "file is lost when the server stops.",
         forms.save_first(survey),
         now=True,
     )
@@ -148,17 +156,21 @@ def _passed_over(survey: FolderSurvey) -> Iterator[Diagnosis]:
     if snapshot is None:
         return
     path = f"{survey.folder.rstrip('/')}/{snapshot.name}"
-    ended = f"process {survey.server.pid} has ended" if survey.server else "no server runs on it"
+    stopped = "no server is using the directory"
+    if survey.server:
+        stopped = f"process {survey.server.pid} has exited"
     yield Diagnosis(
         "persistence.appendonly",
         Severity.SERIOUS,
-        "a server started empty beside a snapshot",
-        f"{path} has {snapshot.keys} keys, and {guard.FOLDER} began later without any",
-        "With appendonly yes a server loads no snapshot. One with save rules overwrites it by its "
-        "next.",
-        f"{OldSnapshot(path, survey.free_copy(snapshot.name)).keep}    keeps it, now\n"
-        f"{forms.take_snapshot(survey, snapshot)}    goes back to it when {ended}; what was "
-        f"written since is then in {survey.copy}",
+        "a server started empty and ignored an existing snapshot",
+        f"{path} has {snapshot.keys} keys, but {guard.FOLDER} was created later with no keys",
+        "With appendonly yes, the server does not load snapshots. If it has save rules, its next "
+        "snapshot will overwrite this file.",
+        "keep a copy of the snapshot now:\n"
+        f"  {OldSnapshot(path, survey.free_copy(snapshot.name)).keep}\n"
+        f"To go back to the snapshot, make sure that {stopped}, then run:\n"
+        f"  {forms.take_snapshot(survey, snapshot)}\n"
+        f"Data that was written after the snapshot is then kept in {survey.copy}",
         now=True,
     )
 
@@ -167,25 +179,30 @@ def _damaged(files: DataFiles, problem: LoadRefusal, commands: Commands) -> Diag
     repair = PLAIN.sturdis("repair", files.folder, "--dry-run")
     if files.conversion:
         repair = f"{files.conversion} && {repair}"
+    evidence = f"{problem.what}. {capitalized(problem.why)} ({problem.code})"
     if files.is_live:
         return Diagnosis(
-            "aof.damaged", Severity.SERIOUS,
-            "urgent: the append-only file is damaged under the running server; do not restart",
-            f"{problem.what}; {problem.why} ({problem.code})",
-            "The server does not read it while it runs, and its memory is whole. The next start "
-            "would be refused, and what follows the damage would be all there is of later writes. "
-            "Zeros in the middle are what a full disk leaves, once there is room again.",
-            f"{commands.redis('bgrewriteaof')}    at once, before any restart: it writes "
-            f"everything anew from memory, and nothing is lost. Ended already: {repair}",
-        )  # fmt: skip
+            "aof.damaged",
+            Severity.SERIOUS,
+            "do not restart: the running server's append-only file is damaged",
+            evidence,
+            "The server does not read this file while it runs, so the data in memory is intact. "
+            "But the next start would fail, and later writes would exist only in the part of the "
+            "file after the damage. Zero bytes in the middle of the file are typical of a disk "
+            "that filled up and then had space again.",
+            "rewrite the append-only file from memory now, before any restart. No data is lost:\n"
+            f"  {commands.redis('bgrewriteaof')}\n"
+            f"If the server has already stopped, see what can be recovered:\n  {repair}",
+        )
     return Diagnosis(
-        "aof.damaged", Severity.CRITICAL,
+        "aof.damaged",
+        Severity.CRITICAL,
         "the append-only file is damaged",
-        f"{problem.what}; {problem.why} ({problem.code})",
-        "A server refuses it, or starts and loses data. redis-check-aof --fix would cut everything "
-        "behind the damage.",
-        f"{repair}    shows what can be kept and what is lost",
-    )  # fmt: skip
+        evidence,
+        "A server will either refuse to load this file, or start and lose data. Running "
+        "redis-check-aof --fix would discard everything after the damage.",
+        f"see what can be recovered and what is lost:\n  {repair}",
+    )
 
 
 def _torn(files: DataFiles) -> Iterator[Diagnosis]:
@@ -195,38 +212,46 @@ def _torn(files: DataFiles) -> Iterator[Diagnosis]:
             Severity.MINOR,
             "the append-only file ends in the middle of a write",
             files.torn,
-            "A kill or a power cut left it so. It was never acknowledged as a whole; the next "
-            "start cuts it off and keeps it in cut/.",
-            f"{PLAIN.sturdis('up', '--data', files.folder)}    does that",
+            "The server was killed or lost power during a write. The incomplete write was never "
+            "fully acknowledged. The next start truncates it and saves the removed bytes in cut/.",
+            "start the server, which truncates the incomplete write:\n"
+            f"  {PLAIN.sturdis('up', '--data', files.folder)}",
         )
 
 
 def _wrong_bytes(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.wrong_bytes:
-        rewrite = f"{commands.redis('bgrewriteaof')}    writes the file anew"
+        rewrite = f"rewrite the append-only file:\n  {commands.redis('bgrewriteaof')}"
         if not files.is_live:
-            rewrite = f"{PLAIN.sturdis('up', '--data', files.folder)}    and beside it {rewrite}"
+            start = PLAIN.sturdis("up", "--data", files.folder)
+            rewrite = f"start the server:\n  {start}\nThen, in another terminal, {rewrite}"
         yield Diagnosis(
             "aof.wrong_byte",
             Severity.MINOR,
-            "a byte between two values of the append-only file is wrong",
+            "the append-only file has a corrupt byte between two values",
             ", ".join(files.wrong_bytes),
-            "Servers pass over it and load everything. But something changed it: the disk, its "
-            "cable, or memory, and a wrong byte inside a value is not seen.",
-            f"{rewrite}; look into the machine's log for errors of the disk",
+            "Servers skip this byte and load all the data. But the corruption points to a faulty "
+            "disk, cable or memory, and a corrupt byte inside a value would not be detected.",
+            f"{rewrite}\nCheck the machine's system log for disk errors",
         )
 
 
 def _stale(files: DataFiles, commands: Commands) -> Iterator[Diagnosis]:
     if files.stale:
-        info_command = commands.redis("info", "persistence")
-        after = f"; `{info_command}` says that none is under way" if files.is_live else ""
+        shown = files.stale[:3]
+        do = "the next start removes these files. To remove them now, "
+        if files.is_live:
+            do += (
+                "first check that no rewrite is in progress:\n"
+                f"  {commands.redis('info', 'persistence')}\nThen "
+            )
         yield Diagnosis(
             "aof.stale",
             Severity.MINOR,
-            "rewrites that were broken off left files behind",
-            f"{len(files.stale)} files, {human_bytes(files.stale_bytes)}: "
-            + ", ".join(files.stale[:3]),
-            f"No server removes them, and they take the room of the next rewrite{after}.",
-            f"the next start removes them; or {shell_command('rm', *files.stale[:3])}",
+            "interrupted rewrites left temporary files behind",
+            f"{counted(len(files.stale), 'file')} ({human_bytes(files.stale_bytes)}): "
+            + ", ".join(shown),
+            "Redis does not remove these files, and they take up disk space that the next rewrite "
+            "needs.",
+            f"{do}run:\n  {shell_command('rm', *shown)}",
         )

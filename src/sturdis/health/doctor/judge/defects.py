@@ -1,4 +1,4 @@
-"""Adds a known defect to a diagnosis, if both the queue's release and its symptom fit."""
+"""Adds a known bug to a diagnosis, if both the queue's BullMQ version and the symptom match."""
 
 from collections.abc import Iterator
 
@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import Job
 from sturdis.model.bullmq import releases
 from sturdis.model.bullmq.problems import Kind
@@ -17,30 +17,31 @@ BY_KIND = {
     Kind.SCHEDULER_DEAD.value: Symptom.DEAD_SCHEDULER,
     Kind.FINISHED_ORPHAN.value: Symptom.UNLISTED,
 }
-"""Maps problems of `queues check` to the symptoms under which known defects are listed."""
+"""Maps problems of `queues check` to the symptoms under which known bugs are listed."""
 
 SHOWN = 2
-"""Maximum number of defects named in a diagnosis."""
+"""Maximum number of bugs listed in a diagnosis."""
 
 
 def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
-    """Add the known defects that may have caused a diagnosis, and the release that fixes them."""
+    """Add the known bugs that may have caused a diagnosis, and the version that fixes them."""
     symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
     if not symptoms or library_of(queue, activity).client == "python":
-        return found  # the known defects are those of the releases for Node
+        return found  # the known bugs are in BullMQ for Node
     # Ports of BullMQ write versions of their own.
     fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
     if not fitting or not queue.after.major:
         return found
-    named = "; ".join(f"{defect.what} ({defect.reference})" for defect in fitting[:SHOWN])
+    bugs = " ".join(f"Known bug: {defect.what} ({defect.reference})." for defect in fitting[:SHOWN])
     better = max(
         (defect.better for defect in fitting), key=lambda defect: releases.version_of(defect) or ()
     )
     return replace(
         found,
-        why=f"BullMQ {release}, which last opened the queue, has a defect that leaves this: "
-        f"{named}. {found.why}",
-        do=f"{found.do}\nupgrade BullMQ to {better} or newer, or it may happen again",
+        why=f"The queue was last opened by BullMQ {release}, which can cause this problem. "
+        f"{bugs}\n"
+        f"{found.why}",
+        do=f"{found.do}\nUpgrade BullMQ to {better} or later, or this may happen again",
     )
 
 
@@ -54,8 +55,10 @@ def _symptoms(
     elif diagnosis.id in ("workers.busy", "jobs.overlong") and queue.stands_still:
         if queue.before.is_limited or (queue.history and queue.history.limits.rate):
             yield Symptom.BEHIND_LONG_JOB
-    elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value and diagnosis.seen.endswith("is gone"):
-        yield Symptom.DEDUPLICATED
+    elif diagnosis.kind == Kind.DEDUPLICATION_STALE.value:
+        problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
+        if any(problem.queue == queue.queue and problem.is_job_gone for problem in problems):
+            yield Symptom.DEDUPLICATED
     elif diagnosis.kind == Kind.CHILD_FAILED.value:
         for child in _failed_jobs(activity):
             if "fpof" in child.options:  # as BullMQ stores the options of a flow

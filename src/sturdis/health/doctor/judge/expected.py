@@ -1,4 +1,4 @@
-"""Judges a queue by what its team expects of it."""
+"""Checks a queue against the user's per-queue rules."""
 
 from collections.abc import Collection, Iterable, Iterator
 
@@ -17,7 +17,7 @@ from sturdis.model.commands import Commands, shell_command
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import counted, lasting, printable
+from sturdis.text.units import capitalized, counted, lasting, printable
 
 logger = Logger(__name__)
 
@@ -68,7 +68,10 @@ def obey(
             logger.debug(
                 "%s on %s: not reported, because a per-queue rule allows it", finding.id, queue.name
             )
-            yield f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, which is expected"
+            yield (
+                f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, which the queue's "
+                "--expect rule allows"
+            )
         else:
             ids.add(finding.id)
             yield _with_hint(finding, queue)
@@ -105,15 +108,18 @@ def _is_expected(
 
 
 def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
-    """Append the `--expect` option that would declare this behaviour as intended."""
+    """Append the `--expect` option that would declare this behavior as intended."""
     hint = ""
     if finding.id == "workers.none" and queue.expected.workers == "always":
         on_demand = option(queue.queue, "workers=on-demand")
         if queue.history is not None and queue.history.last_work is not None:
-            hint = f"if its workers start on demand, add {on_demand}"
+            hint = f"If this queue's workers start on demand, pass {on_demand}"
         else:
             none = option(queue.queue, "workers=none")
-            hint = f"if it is meant to have no worker, add {none}; or else {on_demand}"
+            hint = (
+                f"If this queue is not meant to have workers, pass {none} (or {on_demand} if its "
+                "workers start on demand)"
+            )
     elif finding.id in ONLY_DELAYS and queue.expected.max_wait is None:
         hint = wait_hint(queue.queue, longest_wait(queue))
     return replace(finding, do=f"{finding.do}\n{hint}") if hint else finding
@@ -128,7 +134,7 @@ def split_hint(advice: str) -> tuple[str, str]:
 def wait_hint(queue: Queue, wait: float) -> str:
     """Suggest a `maxWait` expectation that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1
-    return f"if its jobs may wait, add {option(queue, f'maxWait={hours}h')}"
+    return f"If this delay is acceptable, pass {option(queue, f'maxWait={hours}h')}"
 
 
 def _late(
@@ -137,11 +143,16 @@ def _late(
     return Diagnosis(
         "queue.backlog",
         Severity.SERIOUS,
-        "jobs wait longer than expected",
-        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, for up to {lasting(wait)}; "
-        f"{lasting(accepted)} is acceptable",
-        possible(("the workers are too few or too slow", "a limit of the queue holds jobs back")),
-        f"{queue_task(commands, 'show', queue.queue)}    shows its workers and limits",
+        "jobs are waiting longer than expected",
+        f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {lasting(wait)}. "
+        f"The queue's rule allows {lasting(accepted)}",
+        possible(
+            (
+                "there are too few workers, or they are too slow",
+                "a rate limit or concurrency limit is holding jobs back",
+            )
+        ),
+        f"check the queue's workers and limits:\n  {queue_task(commands, 'show', queue.queue)}",
         since=since(activity, wait - accepted),
     )
 
@@ -153,9 +164,10 @@ def any_failure(
     return Diagnosis(
         "jobs.failed",
         Severity.SERIOUS,
-        "a job failed for good",
-        f"{queue.name}: {counted(jobs, 'job')} failed, the last one {lasting(age)} ago",
-        "No job of this queue is expected to fail. It has used up its attempts.",
+        "a job failed after all attempts",
+        f"{queue.name}: {counted(jobs, 'job')} failed, most recently {lasting(age)} ago",
+        "The queue's rule does not allow any failed jobs. A job that has used all its attempts "
+        "is not retried automatically.",
         failure_advice(queue, commands),
         since=began,
     )
@@ -163,11 +175,11 @@ def any_failure(
 
 def failure_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     """Return how to see a queue's failed jobs, and to run them again."""
-    retry = retry_advice(queue, commands, *filters)
+    retry = capitalized(retry_advice(queue, commands, *filters))
     if not queue.failed_jobs:
-        return f"look for their errors in the workers' log; {retry}"
+        return f"look for the errors in the workers' logs\n{retry}"
     find = queue_task(commands, "find", queue.queue, "--state", "failed", *filters)
-    return f"{find}    shows them with their errors; remove the cause\n{retry}"
+    return f"list the failed jobs with their errors, and fix the cause:\n  {find}\n{retry}"
 
 
 def _absent(
@@ -180,8 +192,9 @@ def _absent(
             yield with_spelling(finding, name, _job_names(queue.history or History()))
         elif not is_exact:
             yield (
-                f"{queue.name}: its events and kept jobs do not show whether a {job_named(name)} "
-                f"has completed within {lasting(span)}"
+                f"{queue.name}: could not check whether a {job_named(name)} completed in the last "
+                f"{lasting(span)}. The queue's events and retained jobs do not have enough "
+                "information"
             )
 
 
@@ -193,8 +206,11 @@ def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> 
     """Prepend "did you mean" to the advice if `name` looks like a typo of one of `job_names`."""
     if name == ANY_NAME or name in job_names or not (meant := closest(name, job_names)):
         return finding
-    hint = f'no job named "{printable(name)}" was seen; did you mean "{printable(meant)}"?'
-    return finding if hint in finding.do else replace(finding, do=f"{hint}\n{finding.do}")
+    hint = f'check the job name. No job named "{printable(name)}" was found. '
+    hint += f'Did you mean "{printable(meant)}"?'
+    if hint in finding.do:
+        return finding
+    return replace(finding, do=f"{hint}\n{capitalized(finding.do)}")
 
 
 def _time_without(history: History, name: str) -> tuple[float, bool]:
@@ -224,15 +240,19 @@ def no_run(
     queue: QueueSamples, name: str, silence: float, began: float | None, commands: Commands
 ) -> Diagnosis:
     """Return the finding that a job which must run has not completed for `silence` seconds."""
-    causes = ("its scheduler or producer has stopped", "it fails or waits", "it was renamed")
+    causes = (
+        "the job's scheduler or producer has stopped",
+        "the job is failing, or is still waiting",
+        "the job was renamed",
+    )
     return Diagnosis(
         "jobs.absent",
         Severity.SERIOUS,
         "a job has not run as often as expected",
-        f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}; one is expected "
-        f"every {lasting(queue.expected.runs_every[name])}",
+        f"{queue.name}: no {job_named(name)} has completed for {lasting(silence)}. The queue's "
+        f"rule expects a run every {lasting(queue.expected.runs_every[name])}",
         possible(causes),
-        f"{queue_task(commands, 'show', queue.queue)}    shows its schedulers and jobs",
+        f"check the queue's schedulers and jobs:\n  {queue_task(commands, 'show', queue.queue)}",
         since=began,
         subjects=(job_named(name),),
     )

@@ -33,7 +33,7 @@ def notes(
     if others := [queue for queue, _groups in failing[QUEUES_SHOWN:]]:
         show = queue_task(commands, "show", others[0].queue)
         names = listed([queue.name for queue in others], SHOWN)
-        yield f"jobs have also failed in {names}; to see their errors:\n{show}"
+        yield f"jobs have also failed in {names}. To see a queue's errors, run:\n  {show}"
     if hidden := [queue for queue in queues if _hides_outcomes(queue)]:
         yield _unseen(hidden)
 
@@ -57,12 +57,15 @@ def _unreported(queue: QueueSamples) -> list[FailureGroup]:
 
 def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
     if queue.failed_jobs:
-        head = f"{counted(queue.failed_jobs, 'failed job')} will not run again without a retry"
+        head = f"{counted(queue.failed_jobs, 'failed job')} will not run again unless retried"
     else:
-        head = "jobs have failed and are not kept, so only their producer can add them again"
+        head = (
+            "jobs have failed and were removed, so they cannot be retried. Their producer must "
+            "add them again"
+        )
     share = outcomes.failure_share(queue)
     if share and share.last < outcomes.HOUR:
-        head += f"; {share.failed:,} of the last {share.finished:,} jobs failed"
+        head += f". {share.failed:,} of the last {counted(share.finished, 'job')} failed"
     lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
     return "\n".join((f"{queue.name}: {head}", *lines))
 
@@ -81,14 +84,14 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
 
 def _unseen(queues: Sequence[QueueSamples]) -> str:
     note = (
-        f"how the jobs of {some(queue.name for queue in queues)} {OUTCOMES_UNKNOWN}, "
-        "as with removeOnFail, and there is no stream of events"
+        f"how the jobs in {some(queue.name for queue in queues)} {OUTCOMES_UNKNOWN} (for example, "
+        "because of removeOnFail), and there is no event stream"
     )
     if published := [queue.published for queue in queues if queue.published]:
         failed = sum(len(heard.failures) for heard in published)
         completed = sum(heard.completed for heard in published)
         note += (
-            f". In the {lasting(published[0].seconds)} that doctor listened, {completed:,} "
+            f". During a {lasting(published[0].seconds)} sample, {counted(completed, 'job')} "
             f"completed and {failed:,} failed"
         )
-    return f"{note}. Earlier failures may be in the logs of workers or producers"
+    return f"{note}. Check the logs of your workers or producers for earlier failures"

@@ -1,4 +1,4 @@
-"""Says which queue, and which feature of BullMQ, causes a server's load.
+"""Finds which queue, and which BullMQ feature, causes a server's load.
 
 INFO commandstats also counts the commands within scripts. So the command that takes the most time
 stands for a feature, and SLOWLOG or the length of a list for a queue.
@@ -16,7 +16,7 @@ from sturdis.model import replies
 from sturdis.model.bullmq.queues import WORKERS_WAIT_IN, Queue, holding
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting, printable
+from sturdis.text.units import counted, lasting, printable
 
 
 class Feature(NamedTuple):
@@ -33,51 +33,59 @@ class Feature(NamedTuple):
 FEATURES: Sequence[Feature] = (
     Feature(
         ("linsert", "lindex"), ("waiting", "paused"),
-        "Bull and BullMQ 1 to 3 walk the waiting list to add a job with a priority.",
-        "add jobs without a priority, or upgrade to BullMQ 4 or newer, which sorts them in a set",
+        "Bull and BullMQ 1 to 3 scan the waiting list to insert a job with a priority.",
+        "add jobs without a priority, or upgrade to BullMQ 4 or later, which keeps prioritized "
+        "jobs in a sorted set",
     ),
     Feature(
         ("lrem",), ("waiting", "paused", "active"),
-        "job.remove() and changePriority() search the waiting list for each job.",
-        "let the processor skip unwanted jobs instead of removing them, and shorten the backlog",
+        "job.remove() and job.changePriority() search the waiting list on every call.",
+        "have the processor skip unwanted jobs instead of removing them, and reduce the backlog",
     ),
     Feature(
         ("lpos", "lrange"), ("waiting", "paused", "active"),
-        "job.getState(), getJobs() and clean() read the waiting list, as dashboards do.",
-        "give getJobs() a start and an end, and listen to events instead of polling getState()",
+        "job.getState(), getJobs() and clean() read the waiting list. Dashboards often call them.",
+        "pass a start and end index to getJobs(), and listen for events instead of polling "
+        "getState()",
     ),
     Feature(
         ("zrange", "zrevrange", "zrangebyscore", "hgetall"), ("completed", "failed", "delayed"),
-        "getJobs(), clean() and the like read every job in their range, with its data.",
-        "give getJobs() a start and an end and clean() a limit, and keep fewer finished jobs",
+        "Methods such as getJobs() and clean() read every job in their range, including its data.",
+        "pass a start and end index to getJobs(), pass a limit to clean(), and keep fewer finished "
+        "jobs",
     ),
     Feature(
         ("smembers", "sscan", "hscan"), ("waiting-children",),
-        "getDependencies() and getChildrenValues() read all children of a parent.",
+        "getDependencies() and getChildrenValues() read all children of a parent job.",
         "call getDependenciesCount() instead, or give each parent fewer children",
     ),
     Feature(
         ("hset", "hmset", "xadd", "xread", "publish"), (),
-        "Job data, results or progress are large. Results and progress are also sent as events.",
-        "keep large values outside Redis, and put only a reference into the job",
+        "Job data, results or progress values are large. Results and progress are also sent as "
+        "events.",
+        "store large values outside Redis, and put only a reference in the job",
     ),
     Feature(
         ("keys",), (),
-        "KEYS reads every key of the server, jobs included. Dashboards and caches call it.",
-        "let that client use SCAN, give it the names of the queues, or stop it",
+        "KEYS scans every key on the server, including all jobs. Dashboards and cache libraries "
+        "often call it.",
+        "change the client that calls KEYS to use SCAN, configure it with the queue names, or stop "
+        "it",
     ),
     Feature(
         ("client|list",), (),
-        "getWorkers() lists all connections of the server.",
-        "call it less often",
+        "getWorkers() lists every connection to the server.",
+        "call getWorkers() less often",
     ),
 )  # fmt: skip
 
 SCRIPT = Feature(
     ("eval", "evalsha"), ("waiting", "paused", "delayed", "completed", "failed"),
-    "One script handles very many jobs or a very large one: clean() without a limit, drain(), "
-    "obliterate(), getJobs(), or a retention limit that was just lowered.",
-    "give clean() a limit of 1000 and getJobs() a range, and keep large values outside Redis",
+    "A single script is handling a large number of jobs, or one very large job. This happens with "
+    "clean() without a limit, drain(), obliterate() and getJobs(), and right after a retention "
+    "limit is lowered.",
+    "pass a limit of 1000 to clean(), pass a range to getJobs(), and store large values outside "
+    "Redis",
 )  # fmt: skip
 
 BUSY_SHARE = 0.25
@@ -182,20 +190,22 @@ def _limiter_load(
     queue = max(limited, key=lambda queue: queue.before.waiting - queue.after.waiting)
     rate = sum(command.calls for command in used.values()) / load.seconds
     evidence = (
-        f"{queue.name}: its limiter moves {deferred / load.seconds:,.0f} jobs a second to delayed; "
-        f"the server used {cpu_share(load):.0%} of a core for {rate:,.0f} commands a second"
+        f"{queue.name}: the rate limiter is moving {deferred / load.seconds:,.0f} jobs per second "
+        f"to the delayed state. The server used {cpu_share(load):.0%} of a CPU core for "
+        f"{rate:,.0f} commands per second"
     )
     if cpu_share(load) < COSTLY_SHARE:
         return evidence
     return Diagnosis(
         "load.costly",
         Severity.SERIOUS,
-        "a rate limiter keeps the server busy",
+        "a rate limiter is causing high server load",
         evidence,
-        "This limiter does not stop the workers. They fetch every waiting job as fast as they can, "
-        "only to delay it, and all workers are told of each one.",
-        "add jobs in smaller batches, or move to BullMQ 3 or newer, whose limiter lets them wait\n"
-        "run no more workers than the allowed rate needs: the others only add load",
+        "This limiter does not pause the workers. They pick up every waiting job as fast as they "
+        "can, only to delay it, and every worker is notified of each delayed job.",
+        "add jobs in smaller batches, or upgrade to BullMQ 3 or later, where rate-limited jobs "
+        "stay in the waiting state\n"
+        "Run only as many workers as the allowed rate needs. Extra workers only add load",
     ).about(queue.queue)
 
 
@@ -228,19 +238,22 @@ def _spinning(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -
         return None
     restless = _restless(activity)
     causes = (
-        "drainDelay is very small: it is in seconds",
+        "drainDelay is very small (the unit is seconds)",
         "the application calls getNextJob() in a loop",
-        "a worker's clock is ahead, or releases that do not fit together share the queue",
+        "a worker's clock is ahead, or incompatible library versions share the queue",
     )
     diagnosis = Diagnosis(
         "load.polling",
         Severity.SERIOUS if cpu_share(load) >= BUSY_SHARE else Severity.MINOR,
-        "workers ask for jobs without a pause",
-        f"{rate:.0f} fetches a second found no job, and the server used {cpu_share(load):.0%} of a "
-        f"core; the workers of {some(map(str, restless)) or 'some queue'} never wait for a second",
-        f"An idle worker should ask every 5s: a new job wakes it at once. {possible(causes)}",
-        f"remove drainDelay, or set it to 5 or more\n{OTHERWISE}\n"
-        "synchronize the workers' clocks, and run the same release everywhere",
+        "workers are polling for jobs in a tight loop",
+        f"{rate:.0f} requests per second found no job, and the server used {cpu_share(load):.0%} "
+        f"of a CPU core. The workers of {some(map(str, restless)) or 'at least one queue'} wait "
+        "less than a second between requests",
+        "An idle worker normally polls every 5s, because a new job wakes it immediately.\n"
+        f"{possible(causes)}",
+        "remove the drainDelay option, or set it to 5 or more\n"
+        f"{OTHERWISE}\n"
+        "Synchronize the workers' clocks, and run the same library version everywhere",
     )
     return diagnosis.about(restless[0]) if len(restless) == 1 else diagnosis
 
@@ -263,17 +276,23 @@ def _costly(
     if not is_cause or calls < REPEATED or seconds / calls < COSTLY_SECONDS:
         return None
     evidence = (
-        f"the server used {share:.0%} of a core; {name.upper()} ran {calls / load.seconds:.0f} "
-        f"times a second, for {1000 * seconds / calls:.1f}ms each"
+        f"the server used {share:.0%} of a CPU core. {name.upper()} ran "
+        f"{calls / load.seconds:.0f} times per second, taking {1000 * seconds / calls:.1f}ms per "
+        "call"
     )
     logged = [entry for entry in load.slow if entry.command == name and entry.age < RECENT_SECONDS]
     queue = next(filter(None, (_queue_of(entry, activity) for entry in logged)), None)
     if queue is not None:
-        evidence += f", on keys of {queue}"
+        evidence += f". The slow log shows calls on keys of {queue}"
     elif longest:
         queue = longest.queue
-        evidence += f", probably for {queue}, which has {_jobs(feature, longest):,} jobs to search"
-    return _diagnosis("costly commands keep the server busy", evidence, feature, queue, commands)
+        evidence += (
+            f". The calls are probably for {queue}, which has {_jobs(feature, longest):,} jobs to "
+            "search"
+        )
+    return _diagnosis(
+        "expensive commands are causing high server load", evidence, feature, queue, commands
+    )
 
 
 def _jobs(feature: Feature, queue: QueueSamples) -> int:
@@ -294,12 +313,20 @@ def _queue_of(entry: SlowCommand, activity: ServerActivity) -> Queue | None:
 def _diagnosis(
     what: str, evidence: str, feature: Feature, queue: Queue | None, commands: Commands
 ) -> Diagnosis:
-    why = f"{feature.why} Meanwhile all other clients wait, and their locks may expire."
+    why = (
+        f"{feature.why} While these commands run, all other clients are blocked, and job locks "
+        "may expire."
+    )
     do = feature.do
     if "waiting" in feature.states and feature is not SCRIPT:
-        do += "\nrun more workers until the backlog is short: the cost grows with it"
+        do += (
+            "\nRun more workers until the backlog is small, because the cost grows with the backlog"
+        )
     if queue is not None:
-        do += f"\n{queue_task(commands, 'show', queue)}    shows how long its lists are"
+        do += (
+            "\nCheck how many jobs the queue has in each state:\n"
+            f"  {queue_task(commands, 'show', queue)}"
+        )
     diagnosis = Diagnosis("load.costly", Severity.SERIOUS, what, evidence, why, do)
     return diagnosis if queue is None else diagnosis.about(queue)
 
@@ -323,16 +350,17 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
             (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
         )
         evidence = (
-            f"{f'{queue}: ' if queue else ''}{len(entries)} slow commands, the last one "
-            f"{lasting(entries[0].age)} ago; {printable(worst.command.upper())} from "
-            f"{printable(worst.host) or 'a script'} took {worst.seconds:.1f}s"
+            f"{f'{queue}: ' if queue else ''}{counted(len(entries), 'slow command')}, most "
+            f"recently {lasting(entries[0].age)} ago. The slowest was "
+            f"{printable(worst.command.upper())} from {printable(worst.host) or 'a script'}, "
+            f"which took {worst.seconds:.1f}s"
         )
         diagnosis = _diagnosis(
-            "single commands block the server", evidence, feature, queue, commands
+            "slow commands are blocking the server", evidence, feature, queue, commands
         )
         # Commands that recur are not over before a pause as long as their whole series.
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
-            diagnosis = as_history(diagnosis, "single commands have blocked the server earlier")
+            diagnosis = as_history(diagnosis, "slow commands blocked the server earlier")
         yield replace(diagnosis, since=since(activity, entries[-1].age))
 
 
@@ -345,7 +373,7 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
     is_polling = 20 * _calls(used, *WORKERS_WAIT_IN) >= rate * load.seconds
     if share >= BUSY_SHARE:
         inner = sorted(used.keys() - set(SCRIPT.commands), key=lambda name: -used[name].seconds)
-        evidence = f"the server used {share:.0%} of a core for {rate:,.0f} commands a second"
+        evidence = f"the server used {share:.0%} of a CPU core for {rate:,.0f} commands per second"
         counter = {
             queue.name: queue.after.counter - queue.before.counter for queue in activity.seen_queues
         }
@@ -353,16 +381,17 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
         if 100 * _moves(used) < rate * load.seconds:
             top = ", ".join(name.upper() for name in inner[:3])
             yield (
-                f"{evidence}, mostly {printable(top)}, but few jobs moved: a client polls, as with "
-                "getJobCounts(), getJobs() or getState(), or another application uses the server"
+                f"{evidence} (mostly {printable(top)}), but few jobs were added or finished. "
+                "Either a client is polling with calls such as getJobCounts(), getJobs() or "
+                "getState(), or another application is using the server"
             )
         elif added:
             name = max(counter, key=counter.__getitem__)
-            yield f"{evidence}; {counter[name] / added:.0%} of the new jobs went to {name}"
+            yield f"{evidence}. {counter[name] / added:.0%} of the new jobs were added to {name}"
         elif busy := [
             queue.name for queue in activity.seen_queues if queue.after.counts.get("active")
         ]:
-            yield f"{evidence}; workers are processing the jobs of {some(busy)}"
+            yield f"{evidence}. Workers are processing jobs in {some(busy)}"
     elif is_polling and rate >= IDLE_COMMANDS and not _moves(used):
         yield _idle_note(rate, _calls(used, *WORKERS_WAIT_IN) / load.seconds, activity)
 
@@ -370,13 +399,19 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
 def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
     """Return what idle workers cost, given the commands and the blocking reads a second."""
     daily = round(commands * 86_400, -5)
-    evidence = f"no job moved, but idle workers cause about {daily:,.0f} commands a day"
+    evidence = (
+        "no jobs were added or finished during the sample, but idle workers generate about "
+        f"{daily:,.0f} commands per day"
+    )
     if reads > 2 * _readers(activity) and (restless := _restless(activity)):
         return (
-            f"{evidence}: those of {some(map(str, restless))} ask {reads:.0f} times a second. "
-            "Their drainDelay is in seconds; 5 or more delays no job, since a new one wakes them"
+            f"{evidence}. The workers of {some(map(str, restless))} poll {reads:.0f} times per "
+            "second.\n"
+            "Set their drainDelay to 5 or more (the unit is seconds). This does not delay jobs, "
+            "because a new job wakes a worker immediately"
         )
     return (
-        f"{evidence}, each Worker object its share. A higher drainDelay and stalledInterval lower "
-        "that; so do fewer workers with a higher concurrency"
+        f"{evidence}. Every Worker instance adds to this number.\n"
+        "To reduce it, increase drainDelay and stalledInterval, or run fewer workers with a "
+        "higher concurrency"
     )

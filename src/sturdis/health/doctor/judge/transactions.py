@@ -14,7 +14,7 @@ from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import joined
+from sturdis.text.units import counted, listed
 
 LAST_THAT_CHECKS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
 """The newest releases from before the fixes of redis#14541 and valkey#3983. Redis 8.8 and Valkey
@@ -28,14 +28,15 @@ OF_A_RESTORE = frozenset({"swapdb", "flushdb"})
 SHOWN = 3
 
 CAUSE = (
-    "When this server loads its append-only file, it checks each transaction against the user "
-    "default, whoever sent it, and skips what that user may not run."
+    "When this server loads its append-only file, it checks each transaction against the "
+    "permissions of the default user, regardless of who sent it. It skips any command that the "
+    "default user is not allowed to run."
 )
 
 ALLOW = (
-    "in the server's configuration or ACL file, end the line of the user default with "
-    "`~* &* +@all`, if that user is `off`; nobody can log in with it then. If clients do use it, "
-    "give them a user of their own first"
+    "If the default user is `off`, add `~* &* +@all` to the end of its line in the server's "
+    "configuration or ACL file. Nobody can log in as that user while it is off. If clients do "
+    "use the default user, give them their own user first"
 )
 
 
@@ -106,22 +107,30 @@ def _undone(
     activity: ServerActivity, db: int, queues: Sequence[QueueSamples], commands: Commands
 ) -> Diagnosis:
     jobs = sum(sum(queue.after.counts.values()) for queue in queues)
-    names = joined((queue.queue.base for queue in queues), SHOWN)
-    evidence = f"database {db} has {jobs} restored jobs of {names}, and no client"
+    names = listed([queue.queue.base for queue in queues], SHOWN)
+    evidence = (
+        f"database {db} has {counted(jobs, 'restored job')} from {names}, but no client uses that "
+        "database"
+    )
     is_certain = "swapdb" in _skipped(activity)
     if is_certain:
-        evidence += "; ACL LOG shows that SWAPDB was refused while the server loaded its file"
+        evidence += (
+            ". ACL LOG shows that SWAPDB was denied while the server loaded its append-only file"
+        )
     return Diagnosis(
         "restore.undone",
         Severity.CRITICAL if is_certain else Severity.SERIOUS,
         "a restart has undone a restore" if is_certain else "a restart may have undone a restore",
         evidence,
-        f"Sturdis 0.1 put restored keys in place with a transaction. {CAUSE} The restored keys "
-        "then stay in a spare database, and the replaced ones are back.",
-        f"{commands.redis('bgrewriteaof')}    first, so that the next start loads what is there "
-        f"now\n{_bring_back(db, _home(activity, queues), commands)}\n"
-        "Jobs that were finished between the restore and the restart run again, and paused queues "
-        f"stay paused. This is reported until you empty database {db}; check its other keys first",
+        f"Sturdis 0.1 used a transaction to swap restored keys into place. {CAUSE} The restored "
+        "keys then stay in a spare database, and the keys that they replaced come back.",
+        "first rewrite the append-only file, so that the next start loads the current data:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"{_bring_back(db, _home(activity, queues), commands)}\n"
+        "Jobs that finished between the restore and the restart will run again, and paused queues "
+        "will stay paused\n"
+        f"Sturdis reports this problem until you empty database {db}. Check that database for "
+        "other keys before you do",
     )
 
 
@@ -145,42 +154,65 @@ def _bring_back(spare: int, home: int | None, commands: Commands) -> str:
         number = str(home or 0)
         back = commands.sturdis("queues restore", file, "--source-db", number, "--new-ids")
         return (
-            f"stop producers and workers, then {commands.sturdis('queues export', '-o', file)}\n"
-            f"{commands.redis('swapdb', number, str(spare))}    puts the restored keys in place\n"
-            f"{back}    adds the jobs that were in use, if there were any"
+            "Stop your producers and workers, then export the current jobs:\n"
+            f"  {commands.sturdis('queues export', '-o', file)}\n"
+            "Swap the restored keys into place:\n"
+            f"  {commands.redis('swapdb', number, str(spare))}\n"
+            f"If the export contains any jobs, add them back:\n  {back}"
         )
     db = address.parse(commands.address).db if home is None else home
     export = in_database(commands, spare, "queues export", "-o", file)
     back = in_database(commands, db, "queues restore", file, "--source-db", str(spare), "--new-ids")
-    return f"{export}\n{back}    adds the restored jobs to those in database {db}"
+    return (
+        f"Export the restored jobs from database {spare}:\n"
+        f"  {export}\n"
+        f"Add them to the jobs in database {db}:\n"
+        f"  {back}"
+    )
 
 
 def _was_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
     if names := sorted(_skipped(activity)):
-        what = "the server skipped writes of its append-only file when it started"
-        evidence = f"ACL LOG: refused to the user default while loading: {joined(names, SHOWN)}"
+        what = "the server skipped writes in its append-only file at startup"
+        evidence = (
+            f"ACL LOG shows that the default user was denied access to {listed(names, SHOWN)} "
+            "while the file was loading"
+        )
     else:
-        what = "the server may have skipped writes of its append-only file when it started"
+        what = "the server may have skipped writes in its append-only file at startup"
         count = activity.number("unexpected_error_replies")
         evidence = (
-            f"unexpected_error_replies {count}, and as many NOPERM errors; ACL LOG is refused"
+            f"unexpected_error_replies is {count}, and the server counted at least as many NOPERM "
+            "errors. ACL LOG could not be read"
         )
     file = "since-the-start.jobs"
     if activity.number("aof_rewrites"):
-        effect = "The file was rewritten since, so only a backup still has those writes."
-        do = f"{ALLOW}\n{commands.redis('acl', 'log', 'reset')}    then ends this finding"
+        effect = (
+            "The file has been rewritten since then, so those writes can only be recovered from "
+            "a backup."
+        )
+        do = (
+            f"fix the default user's permissions. {ALLOW}\n"
+            "Then reset the ACL log to clear this finding:\n"
+            f"  {commands.redis('acl', 'log', 'reset')}"
+        )
     else:
-        effect = "The file still has those writes, until its next rewrite."
+        effect = "The skipped writes are still in the file, but only until its next rewrite."
         stop = commands.redis("config", "set", "auto-aof-rewrite-percentage", "0")
         do = (
-            f"{stop}    at once; then stop producers and workers, and copy the data folder\n"
-            f"{commands.sturdis('queues export', '-o', file)}    saves the jobs that it has now\n"
-            f"{ALLOW}; then restart the server\n"
-            f"{commands.sturdis('queues restore', file, '--new-ids')}\n"
-            f"{commands.sturdis('queues repair')}    if ids were given out again since the start. "
-            "The newer job then has the id, and the older one is only in the copy of the folder"
+            f"turn off automatic rewrites immediately:\n  {stop}\n"
+            "Stop your producers and workers, and copy the data directory\n"
+            "Export the jobs that the server has now:\n"
+            f"  {commands.sturdis('queues export', '-o', file)}\n"
+            f"{ALLOW}\n"
+            "Restart the server, then add the exported jobs back:\n"
+            f"  {commands.sturdis('queues restore', file, '--new-ids')}\n"
+            "If job IDs were reused after the server skipped the writes, repair the queues:\n"
+            f"  {commands.sturdis('queues repair')}\n"
+            "The newer job keeps a reused ID. The older job then exists only in your copy of the "
+            "data directory"
         )
-    why = f"{CAUSE} Nearly all writes of BullMQ are transactions there. {effect}"
+    why = f"{CAUSE} Nearly all BullMQ writes are stored in the file as transactions. {effect}"
     return Diagnosis("aof.skipped", Severity.CRITICAL, what, evidence, why, do)
 
 
@@ -188,10 +220,13 @@ def _will_be_skipped(activity: ServerActivity, commands: Commands) -> Diagnosis:
     return Diagnosis(
         "aof.skipped",
         Severity.CRITICAL,
-        "do not restart: the server would skip writes of its append-only file",
-        f"the user default may not run {joined(activity.denied_to_default, SHOWN)} on the queues",
-        f"{CAUSE} Nearly all writes of BullMQ and of `{sturdis()} queues` are transactions there, "
-        "so a restart loses what they did since the last rewrite.",
-        f"{commands.redis('bgrewriteaof')}    saves what there is now\n{ALLOW}. Use ACL SETUSER to "
-        "give the running server the same rules",
+        "do not restart: the server would skip writes in its append-only file",
+        f"the default user is not allowed to run {listed(activity.denied_to_default, SHOWN)} on "
+        "the queues' keys",
+        f"{CAUSE} Nearly all writes by BullMQ and `{sturdis()} queues` are stored in the file as "
+        "transactions, so a restart would lose their changes since the last rewrite.",
+        "rewrite the append-only file to save the current data:\n"
+        f"  {commands.redis('bgrewriteaof')}\n"
+        f"{ALLOW}\n"
+        "Apply the same rules to the running server with ACL SETUSER",
     )
