@@ -1,15 +1,12 @@
-"""`sturdis verify`: check every promise against the running server."""
+"""`sturdis verify`: check a running server against what BullMQ needs."""
 
 import functools
-from collections import Counter
 from typing import TYPE_CHECKING
 
 import click
 
 from sturdis.cli.queues.options import Place, as_place
-from sturdis.cli.shared import findings
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared.findings import Entry
 from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import (
     cluster_options,
@@ -27,7 +24,6 @@ from sturdis.errors import OK, OutputError, SturdisError, UsageError
 if TYPE_CHECKING:
     from sturdis.health.verify.report import ServerReport
     from sturdis.health.verify.restart import RestartPlan
-    from sturdis.model.report import Finding
 
 
 @click.command(cls=TargetCommand)
@@ -122,7 +118,9 @@ def _print(output: Output, report: "ServerReport", junit: str | None, *, verbose
     if output.json:
         output.value(_values(report))
     else:
-        output.text(_text(report, verbose=verbose))
+        from sturdis.cli import verify_screen
+
+        output.text(verify_screen.render(report, verbose=verbose))
     if junit is not None:
         from sturdis.access.local import files
         from sturdis.cli.shared import junit as junit_xml
@@ -197,55 +195,3 @@ def _values(report: "ServerReport") -> dict[str, object]:
             for finding in report.findings
         ],
     }
-
-
-def _text(report: "ServerReport", *, verbose: bool) -> str:
-    from sturdis.health.verify.checks.server_errors import is_repeat
-    from sturdis.model.report import SEVERITY, Verdict
-
-    passing = (Verdict.PASS, Verdict.NOT_APPLICABLE)
-    problems = [
-        finding
-        for finding in reversed(report.findings)
-        if finding.verdict not in passing and not finding.accepted
-    ]
-    problems.sort(key=lambda finding: SEVERITY.index(finding.verdict))
-    aside = [_entry(finding) for finding in report.findings if verbose and finding not in problems]
-    entries = (_entry(finding) for finding in problems if verbose or not is_repeat(finding))
-    return findings.report(report.target, _summary(report, verbose=verbose), aside, entries)
-
-
-def _summary(report: "ServerReport", *, verbose: bool) -> str:
-    from sturdis.health.verify.checks.server_errors import is_repeat
-    from sturdis.model.facts import NOT_TRIED
-
-    lines = [report.counts + ("" if verbose else "    (--verbose shows all)")]
-    if untried := sum(finding.seen == NOT_TRIED.reason for finding in report.findings):
-        lines.append(f"checks skipped because they write test keys: {untried}    (add --write)")
-    repeats = Counter(
-        finding.do for finding in report.findings if is_repeat(finding) and not finding.accepted
-    )
-    lines += [f"{count} of them have one cause: {cause}" for cause, count in repeats.items()]
-    if report.nodes:
-        lines.append(f"Redis Cluster: {len(report.nodes)} masters were checked")
-        if len(report.nodes) < report.coverage.nodes:
-            lines[-1] += "; what passed on them is unknown for the cluster"
-    if not report.coverage.is_complete:
-        lines.append(f"partial: {report.coverage}")
-    return "\n".join(lines)
-
-
-def _entry(finding: "Finding") -> Entry:
-    from sturdis.model.report import Verdict
-
-    verdict, is_pass = finding.verdict, finding.verdict is Verdict.PASS
-    text = {
-        Verdict.PASS: finding.promise,
-        Verdict.UNKNOWN: f"unknown whether {finding.promise}",
-        Verdict.NOT_APPLICABLE: f"not checked whether {finding.promise}",
-    }.get(verdict, finding.problem)
-    if finding.accepted:
-        return Entry("accepted", finding.check, text, finding.seen)
-    why = "" if is_pass or verdict is Verdict.NOT_APPLICABLE else finding.why
-    do = "" if is_pass else finding.do
-    return Entry(verdict.value, finding.check, text, finding.seen, why, do)

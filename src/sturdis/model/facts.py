@@ -32,7 +32,7 @@ class Unseen(Struct, frozen=True, eq=False):
         return hash(self.reason)
 
 
-NOT_TRIED = Unseen("not tried: it would write")
+NOT_TRIED = Unseen("skipped, because this check writes to the server")
 """Marks a fact that a read-only run cannot collect."""
 
 
@@ -169,7 +169,7 @@ class Machine(Struct, frozen=True):
     unloaded_file: str = ""
     """The path of an AOF that the server ignores since AOF is off; empty if none is seen."""
     neighbours: Sequence[Neighbour] | NotVisible = ()
-    saved: Mapping[str, str] | NotVisible = NotVisible("it has no configuration file")
+    saved: Mapping[str, str] | NotVisible = NotVisible("the server has no configuration file")
     """The settings in its configuration file, which options of its start command override."""
     listening: Sequence[str] = ()
     """A Dragonfly's listening addresses, which CONFIG does not show; empty if unknown."""
@@ -180,14 +180,18 @@ def meminfo_sum(memory: Mapping[str, int] | Unseen, *names: str) -> int | Unseen
     if isinstance(memory, Unseen):
         return memory
     missing = [name for name in names if name not in memory]
-    return Unseen(f"no {missing[0]}") if missing else sum(memory[name] for name in names)
+    return (
+        Unseen(f"no {missing[0]} in /proc/meminfo")
+        if missing
+        else sum(memory[name] for name in names)
+    )
 
 
 def commit_room(memory: Mapping[str, int] | Unseen) -> int | Unseen:
     """Return `Machine.commit_room` from the fields of /proc/meminfo."""
     limit, used = meminfo_sum(memory, "CommitLimit"), meminfo_sum(memory, "Committed_AS")
     if isinstance(limit, Unseen) or isinstance(used, Unseen):
-        return Unseen("no CommitLimit")
+        return Unseen("no CommitLimit in /proc/meminfo")
     return max(0, limit - used)
 
 

@@ -55,7 +55,7 @@ class Provider:
     @property
     def larger_plan(self) -> str:
         """The advice to get more memory or connections."""
-        step = f"move to a larger plan or node at {self.name}"
+        step = f"upgrade to a larger plan or node at {self.name}"
         return step if self.resizing_keeps_data else may_empty(step)
 
 
@@ -67,10 +67,10 @@ PROVIDERS = (
         "ElastiCache Serverless",
         hosts=r".+\.serverless\.\w+\.cache\.amazonaws\.com(\.cn)?",
         refuses=(*_ADMINISTRATION, "client list", "latency", "memory", "slowlog"),
-        settings="in the cache's usage limits, its only settings",
-        no_eviction="it always evicts with volatile-lru, which takes the locks of jobs: keep its "
-        "limit for data storage far above the data, or move the jobs to a node-based cluster with "
-        "`migrate --copy`",
+        settings="in the cache's usage limits (it has no other settings)",
+        no_eviction="keep the data storage limit well above the size of your data, or move the "
+        "jobs to a node-based cluster with `migrate --copy`. ElastiCache Serverless always evicts "
+        "with volatile-lru, which can delete job locks",
         persistence="built in",
         durability="it replicates the data across availability zones",
         bills_commands=True,
@@ -83,7 +83,7 @@ PROVIDERS = (
         refuses=_ADMINISTRATION,
         settings="in a custom parameter group of the cluster",
         no_eviction="set maxmemory-policy to noeviction in a custom parameter group, and assign "
-        "that to the cluster; the default group cannot be changed",
+        "that group to the cluster. The default group cannot be changed",
         persistence="replicas",
         durability="add a replica, and turn on Multi-AZ with automatic failover",
     ),
@@ -104,11 +104,11 @@ PROVIDERS = (
         "Memorystore for Redis",
         refuses=(*_ADMINISTRATION, "acl", "client"),
         settings="with `gcloud redis instances update`, or in the Google Cloud console",
-        no_eviction="gcloud redis instances update INSTANCE --region REGION "
+        no_eviction="set maxmemory-policy to noeviction:\n"
+        "  gcloud redis instances update INSTANCE --region REGION "
         "--update-redis-config maxmemory-policy=noeviction",
         persistence="replicas",
-        durability="use an instance of the Standard Tier, which has a replica, and turn on RDB "
-        "snapshots",
+        durability="use a Standard Tier instance, which has a replica, and turn on RDB snapshots",
         resizing_keeps_data=True,
     ),
     Provider(
@@ -130,8 +130,8 @@ PROVIDERS = (
         no_eviction="set the Maxmemory policy to noeviction in the Azure portal, under Advanced "
         "settings",
         persistence="file",
-        durability="turn on AOF under Data persistence in the Azure portal, which needs the "
-        "Premium tier; the Standard tier has only a replica",
+        durability="switch to the Premium tier (Standard only has a replica), and turn on AOF "
+        "under Data persistence in the Azure portal",
     ),
     Provider(
         "azure-managed",
@@ -151,8 +151,8 @@ PROVIDERS = (
         settings="in the database's configuration in the Redis Cloud console",
         no_eviction="set the data eviction policy to `no eviction` in the database's configuration",
         persistence="file",
-        durability="set data persistence to the append-only file in the database's configuration; "
-        "the free plan has none",
+        durability="use a paid plan, and set data persistence to append-only file in the "
+        "database's configuration",
         shows_some_settings=True,
     ),
     Provider(
@@ -162,9 +162,9 @@ PROVIDERS = (
         mark=("upstash_version", ""),
         refuses=(*_ADMINISTRATION, "latency", "slowlog"),
         settings="in the Upstash console",
-        no_eviction="turn Eviction off in the database's configuration in the Upstash console",
+        no_eviction="turn off Eviction in the database's configuration in the Upstash console",
         persistence="built in",
-        durability="it stores all data on disk as well",
+        durability="it also stores all data on disk",
         bills_commands=True,
         shows_some_settings=True,
         info_omits=("blocked_clients", "connected_slaves", "rejected_connections", "role"),
@@ -174,9 +174,10 @@ PROVIDERS = (
         "Heroku Key-Value Store",
         refuses=_ADMINISTRATION,
         settings="with the `heroku redis` commands",
-        no_eviction="heroku redis:maxmemory --policy noeviction --app APP",
+        no_eviction="set the eviction policy to noeviction:\n"
+        "  heroku redis:maxmemory --policy noeviction --app APP",
         persistence="file",
-        durability="upgrade to a Premium plan; Mini keeps nothing on disk",
+        durability="upgrade to a Premium plan, because the Mini plan stores nothing on disk",
     ),
     Provider(
         "render",
@@ -187,8 +188,8 @@ PROVIDERS = (
         no_eviction="set the instance's Maxmemory Policy to noeviction in the Render Dashboard "
         f"{MAY_EMPTY}",
         persistence="file",
-        durability="use a paid instance with the persistence mode Journal + Snapshot; a free one "
-        "keeps nothing on disk",
+        durability="use a paid instance with the persistence mode Journal + Snapshot, because free "
+        "instances store nothing on disk",
     ),
     Provider(
         "railway",
@@ -197,8 +198,8 @@ PROVIDERS = (
         settings="in the start command of the Railway service",
         no_eviction=may_empty("add `--maxmemory-policy noeviction` to the service's start command"),
         persistence="file",
-        durability="add `--appendonly yes` to the service's start command, which only takes "
-        "snapshots by default, and keep the data folder on a Railway volume",
+        durability="add `--appendonly yes` to the service's start command, which only enables "
+        "snapshots by default, and keep the data directory on a Railway volume",
         is_container=True,
     ),
     Provider(
@@ -210,7 +211,7 @@ PROVIDERS = (
         no_eviction="set valkey_maxmemory_policy to noeviction in the service's advanced "
         "configuration",
         persistence="replicas",
-        durability="choose a plan with a standby node, and keep valkey_persistence at rdb",
+        durability="choose a plan with a standby node, and keep valkey_persistence set to rdb",
     ),
     Provider(
         "digitalocean",
@@ -220,7 +221,7 @@ PROVIDERS = (
         settings="in the cluster's settings in the control panel",
         no_eviction="set the eviction policy to noeviction in the cluster's settings",
         persistence="replicas",
-        durability="add a standby node to the cluster, which needs a plan with 2 GB or more",
+        durability="add a standby node to the cluster, which requires a plan with at least 2 GB",
     ),
 )
 """The known providers. The first that matches a server is used."""
@@ -284,8 +285,9 @@ STORAGE_QUOTA = "DB capacity quota exceeded"
 """Part of Upstash's reply to a write, once the plan's storage is used up."""
 
 RAISE_QUOTA = (
-    "raise the plan in the provider's console, or wait until the quota renews. Idle workers use it "
-    "up too: choose a plan with a fixed price, or raise the workers' drainDelay and stalledInterval"
+    "upgrade your plan in the provider's console, or wait until the quota resets\n"
+    "Idle workers also use up the quota. Choose a fixed-price plan, or increase the workers' "
+    "drainDelay and stalledInterval"
 )
 """What to do once the plan's commands are used up."""
 

@@ -92,6 +92,10 @@ class Finding(Struct, frozen=True):
     """If the check judges queues one by one, a finding for each that does not pass."""
     accepted: bool = False
     """Whether the user has accepted it, so that its verdict sets no status."""
+    cause: str = ""
+    """The id of another check that explains this result; empty if there is none."""
+    loses_jobs: bool = False
+    """Whether it is a failure that shows that the server can lose jobs."""
 
     @property
     def ids(self) -> tuple[str, ...]:

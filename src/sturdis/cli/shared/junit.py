@@ -35,7 +35,7 @@ def of_error(error: SturdisError) -> str:
     suite = _suite(1, 0, 1, 0)
     case = _add_child(suite, "testcase", classname=CLASS, name="target")
     element = _add_child(case, "error", type=error.code, message=error.what)
-    element.text = _xml_safe(f"why: {error.why}\ndo: {error.do}")
+    element.text = _xml_safe(f"Reason: {error.why}\nFix: {error.do}")
     return _text(suite)
 
 
@@ -46,11 +46,11 @@ def _suite(tests: int, failures: int, errors: int, skipped: int) -> ET.Element:
 
 def _case(suite: ET.Element, finding: Finding) -> None:
     case = _add_child(suite, "testcase", classname=CLASS, name=finding.check)
-    text = f"{finding.promise}\nseen: {finding.seen}"
+    text = f"{finding.promise}\nObserved: {finding.seen}"
     if finding.verdict is not Verdict.PASS:
-        text += f"\nwhy: {finding.why}\ndo: {finding.do}"
+        text += f"\n{finding.why}\nFix: {finding.do}"
     if finding.accepted:
-        _add_child(case, "skipped", message=f"accepted: {finding.seen}")
+        _add_child(case, "skipped", message=f"ignored: {finding.seen}")
     elif finding.verdict is Verdict.FAIL:
         failure = _add_child(case, "failure", type="fail", message=finding.seen)
         failure.text = _xml_safe(text)

@@ -80,7 +80,7 @@ def ping_from_new_pod(
     """
     try:
         if not cluster.may("delete", POD, spec.namespace):  # the pod would remain
-            return Unseen("not tested from another pod: this user may not delete pods")
+            return Unseen("not tested from another pod: you do not have permission to delete pods")
         _sweep(cluster, spec, left_seconds)
         return _run_pod(cluster, _pod(spec, image, host, port or objects.client_port(spec)))
     except ClusterError as error:
@@ -106,7 +106,7 @@ def _outcome(cluster: Cluster, ref: Ref) -> PingFromPod | Unseen:
     status = last.get("status", {})
     output = "\n".join(_message(container) for container in _containers(status))
     if "reply " not in output:
-        return Unseen(f"the pod that was to test it did not run: {reason(status)}")
+        return Unseen(f"the test pod did not run: {reason(status)}")
     lines = (line.split(" ", 1) for line in output.splitlines() if " " in line)
     return kubernetes_pod.read_answer(dict(lines))
 
@@ -276,8 +276,11 @@ class ClusterTarget(ReachedPod):
     def plan_restart(self) -> RestartPlan | NotVisible:
         """Return the restart plan, or why there is none: with replicas, a restart is a failover."""
         if metadata.is_replicated(self._spec):
-            return NotVisible("of several servers another takes over, and this one copies it")
-        how = "delete the pod; its StatefulSet creates a new one"
+            return NotVisible(
+                "with several servers, a restart only causes a failover, and the restarted "
+                "server copies its data from the new master"
+            )
+        how = "delete the pod. Its StatefulSet then creates a new pod"
         agreed = self._cluster.commands.sturdis("verify", "--restart", "--yes")
         return RestartPlan(str(self), how, restart_seconds(self._spec), agreed)
 
@@ -298,7 +301,7 @@ class ClusterTarget(ReachedPod):
         try:
             live = self._cluster.get(pod)
             if live is None:
-                return Unseen(f"{pod} is gone already")
+                return Unseen(f"{pod} no longer exists")
             self._cluster.delete(pod, uid=live["metadata"]["uid"])
         except ClusterError as error:
             forbidden = error.code == "cluster.forbidden"
@@ -387,7 +390,7 @@ class ClusterTarget(ReachedPod):
 
     def _node_down_policy(self) -> Manifest | NotVisible | Unseen:
         if self._spec.pod.lost_node_seconds is None:
-            return Unseen("the spec has no pod.lostNodeSeconds")
+            return Unseen("sturdis.yaml does not set pod.lostNodeSeconds")
         try:
             return _read_node_down_policy(self._cluster)
         except ClusterError as error:
@@ -403,7 +406,7 @@ class ClusterTarget(ReachedPod):
 
     def _prometheuses(self) -> tuple[Manifest, ...] | Unseen:
         if not self._spec.monitoring.service_monitor:
-            return Unseen("the spec has no ServiceMonitor")
+            return Unseen("sturdis.yaml does not define a ServiceMonitor")
         try:
             served = filter(self._cluster.serves, PROMETHEUS_KINDS)
             return tuple(prometheus for kind in served for prometheus in self._cluster.list(kind))
@@ -420,7 +423,7 @@ class ClusterTarget(ReachedPod):
         try:
             live = self._cluster.get(ref)
             if live is None and ref.kind.group and not self._cluster.serves(ref.kind):
-                return NotVisible(f"the cluster does not know {ref.kind.kind}")
+                return NotVisible(f"the cluster has no {ref.kind.kind} resource type")
         except ClusterError as error:
             return _unseen(error)
         return live
@@ -473,7 +476,7 @@ def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unseen:
         ClusterError: The user may not read it, or the cluster does not answer.
     """
     if not cluster.serves(longhorn.SETTING):
-        return NotVisible("the cluster has no Longhorn")
+        return NotVisible("Longhorn is not installed in the cluster")
     # One object takes fewer rights than a list of all namespaces.
     if setting := cluster.get(Ref(longhorn.SETTING, longhorn.POLICY, longhorn.NAMESPACE)):
         return setting

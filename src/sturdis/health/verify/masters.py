@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from sturdis.health.verify.checks.advice import steps
 from sturdis.health.verify.report import ServerReport
 from sturdis.model.address import Address
 from sturdis.model.bullmq.coverage import Coverage, of_nodes
@@ -78,8 +79,10 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
     if worst.check in OF_THE_CLUSTER:
         return worst
     if worst.verdict is Verdict.PASS and is_partial:
-        evidence = f"it holds on {', '.join(by_node)}; the rest of the cluster was not reached"
-        return structs.replace(worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED)
+        evidence = f"it passes on {', '.join(by_node)}, but the other masters could not be reached"
+        return structs.replace(
+            worst, verdict=Verdict.UNKNOWN, seen=evidence, do=SEE_UNREACHED, cause="slots.reached"
+        )
     is_ok = worst.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE)
     shown = [
         (node, finding)
@@ -87,9 +90,15 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
         if finding.verdict is worst.verdict
         or not (is_ok or finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE))
     ]
-    steps = dict.fromkeys(finding.do for _node, finding in shown[:SHOWN] if finding.do)
+    fixes = dict.fromkeys(finding.do for _node, finding in shown[:SHOWN] if finding.do)
+    merged = structs.replace(
+        worst,
+        do=steps(*fixes),
+        cause=worst.cause if len(fixes) == 1 else "",
+        loses_jobs=any(finding.loses_jobs for finding in by_node.values()),
+    )
     if is_ok and len(shown) == len(ranked) and len({result.seen for _node, result in shown}) == 1:
-        return structs.replace(worst, do="\n".join(steps))
+        return merged
     lines = [f"{node}: {finding.seen}" for node, finding in shown[:SHOWN]]
     if more := [node for node, _finding in shown[SHOWN:]]:
         lines.append(f"and {', '.join(more)}")
@@ -97,4 +106,4 @@ def _merge(by_node: Mapping[str, Finding], *, is_partial: bool) -> Finding:
     # a master on which the check is unknown.
     is_of_queues = all(finding.parts for _node, finding in shown)
     parts = tuple(part for _node, finding in shown for part in finding.parts if is_of_queues)
-    return structs.replace(worst, seen="\n".join(lines), do="\n".join(steps), parts=parts)
+    return structs.replace(merged, seen="\n".join(lines), parts=parts)

@@ -33,7 +33,10 @@ def find_neighbours(
     except OSError as error:
         return NotVisible(f"{config['dir']}: {error.strerror}")
     if unseen := [str(pid) for pid in hidden if pid != server]:
-        return NotVisible(f"this user may not see the folder of process {', '.join(unseen)}")
+        return NotVisible(
+            "you do not have permission to see the working directory of process "
+            f"{', '.join(unseen)}"
+        )
     our_files = _files(config)
     local_login = replace(login, path="", tls=None, db=0, password_offered=True)
 

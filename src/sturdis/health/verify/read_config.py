@@ -36,7 +36,9 @@ def read_config(
         cache.settings = tuple(config)
     if config:
         return config
-    return NotVisible(f"CONFIG GET is refused: {errors[0]}" if errors else "CONFIG GET is empty")
+    return NotVisible(
+        f"CONFIG GET is refused: {errors[0]}" if errors else "CONFIG GET returns nothing"
+    )
 
 
 def _read_again(connection: Link, cache: KnownOnNode) -> Mapping[str, str]:

@@ -117,12 +117,14 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
     _remove(connection, [f"{mark}:{part}" for part in _KEY_SUFFIXES])
     for reply in (*(reply for _test, answer in answers for reply in answer), wake_up):
         if isinstance(reply, ErrorReply) and _is_inconclusive(reply):
-            return Unseen(f"not tried: {reply.text}")
+            return Unseen(f"not tested: {reply.text}")
     missing = {
         test.feature: text(answer[-1]) for test, answer in answers if not test.works(answer[-1])
     }
     if not isinstance(wake_up, tuple):
-        missing[_WAKE_UP] = "no wake-up" if wake_up is None else text(wake_up)
+        missing[_WAKE_UP] = (
+            "the blocked client was not woken up" if wake_up is None else text(wake_up)
+        )
     return Features(
         missing,
         len(tests) + 1,
@@ -145,7 +147,7 @@ def _remove(connection: Link, keys: Sequence[str]) -> None:
 _KEY_SUFFIXES = ("string", "list", "moved", "stream", "marker")
 """The suffixes of the keys that the feature tests write."""
 
-_WAKE_UP = "BZPOPMIN with a fraction of a second, woken by a script"
+_WAKE_UP = "BZPOPMIN with a fractional timeout, woken by a script"
 
 
 def _is_inconclusive(reply: ErrorReply) -> bool:
@@ -384,8 +386,8 @@ class RedisTarget:
     def plan_restart(self) -> RestartPlan | NotVisible:
         """Return what a restart would do, or that nothing would start the server again."""
         if not self._guarded:
-            return NotVisible("not available here: no sturdis up of yours would start it again")
-        how = "stop the server with SHUTDOWN; the running sturdis up starts it again"
+            return NotVisible("Sturdis does not run this server, so it could not start it again")
+        how = "stop the server with SHUTDOWN. Sturdis then starts it again"
         agreed = self._commands.sturdis("verify", "--restart", "--yes")
         return RestartPlan(str(self._address), how, self._start_seconds, agreed)
 
@@ -422,7 +424,7 @@ class RedisTarget:
 
     def _scrape(self) -> Scrape | NoScrape | NotVisible:
         if self._metrics_url is None:
-            return NotVisible("no metrics endpoint is known for this server")
+            return NotVisible("no metrics endpoint was specified for this server")
         from sturdis.access.metrics import http
 
         return http.fetch(self._metrics_url)
@@ -438,7 +440,7 @@ def _features(address: Address, connection: Link, mark: str) -> Features | Unsee
 
 def _job(address: Address, ping: Pinged | Unseen, mark: str) -> JobRun | Refused | Unseen:
     if isinstance(ping, Pinged) and ping.text != "PONG":
-        return Unseen(f"not tried: PING was answered with {ping.text}")
+        return Unseen(f"not tested, because the server answered PING with {ping.text}")
     from sturdis.access.bullmq import bullmq_job
 
     return bullmq_job.run(address, mark)

@@ -17,6 +17,7 @@ from sturdis.model.address import Address
 from sturdis.model.facts import Refused, Restarted, Unseen
 from sturdis.model.replies import ErrorReply, text
 from sturdis.model.report import Report, Verdict
+from sturdis.text.units import capitalized
 
 NEEDED = ("ping", "roundtrip", "persistence.appendonly", "persistence.write")
 """Checks that must pass first: otherwise a restart may lose data that is only in memory."""
@@ -38,12 +39,13 @@ class RestartPlan(Struct, frozen=True):
 
     def __str__(self) -> str:
         return (
-            f"verify --restart does this to {self.target}:\n"
-            "  1. rewrite the append-only file, in case it is damaged, and write a marker below\n"
-            "     sturdis:verify\n"
-            f"  2. {self.how},\n"
-            "     and clients wait or fail meanwhile\n"
-            f"  3. wait up to {self.seconds:.0f}s until it serves, read the marker, and remove it"
+            f"Restart test for {self.target}:\n"
+            "  1. Rewrite the append-only file, in case it is damaged.\n"
+            "  2. Write a test key (sturdis:verify:*).\n"
+            f"  3. {capitalized(self.how)}.\n"
+            "     Clients will wait or get errors in the meantime.\n"
+            f"  4. Wait up to {self.seconds:.0f}s for the server, then read and delete the test "
+            "key."
         )
 
 
@@ -129,7 +131,9 @@ def _run_id(connection: Link) -> str | Refused | Unseen:
     if isinstance(reply, ErrorReply):
         return _not_restarted(reply)
     run_id = replies.parse(text(reply)).get("run_id")
-    return run_id or Unseen("not restarted: INFO has no run_id to recognise the new server by")
+    return run_id or Unseen(
+        "not restarted: INFO does not report a run_id, which is needed to detect the restart"
+    )
 
 
 def _not_restarted(reply: ErrorReply) -> Refused | Unseen:

@@ -18,6 +18,7 @@ from sturdis.health.verify.checks import (
     slots,
 )
 from sturdis.health.verify.checks.check import Check, UndecidedError
+from sturdis.health.verify.checks.data_loss import implies_loss
 from sturdis.health.verify.checks.server_errors import link_to_causes
 from sturdis.health.verify.checks.settings import UNIVERSAL
 from sturdis.health.verify.report import ServerReport
@@ -136,4 +137,7 @@ def _finding(row: Check, spec: Spec, facts: ServerFacts) -> Finding:
     why, problem = result.why or row.why, result.problem or row.problem
     do = cluster.by_git(managed.offered(result.do, facts), spec, facts)
     do = saving_first(do, facts.commands)
-    return Finding(row.id, row.promise, result.seen, result.verdict, why, do, problem)
+    loses_jobs = result.verdict is Verdict.FAIL and implies_loss(row.id, facts)
+    return Finding(
+        row.id, row.promise, result.seen, result.verdict, why, do, problem, loses_jobs=loses_jobs
+    )

@@ -3,6 +3,13 @@
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 
+from sturdis.health.verify.checks.advice import (
+    show_info,
+    show_user,
+    step,
+    steps,
+    try_without_password,
+)
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -46,13 +53,14 @@ from sturdis.model.facts import (
 from sturdis.model.manifests import NETWORK_POLICY
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.text.units import counted
 
 NETWORK = ("redis://", "rediss://")
 """Prefixes of addresses that have a host."""
 
 
 def _ping(_spec: Spec, facts: ServerFacts) -> Judgement:
-    ping = known(facts.ping, facts.commands.redis("acl", "whoami"))
+    ping = known(facts.ping, show_user(facts))
     if ping.text == "PONG":
         return passed(f"PONG after {ping.milliseconds:.1f}ms")
     return judge_error(ping.text, facts)
@@ -63,62 +71,69 @@ def _round_trip(_spec: Spec, facts: ServerFacts) -> Judgement:
     if facts.writes_paused:
         return judge_pause(facts)
     if isinstance(result, Unseen):
-        return unseen(result, facts.commands.redis("acl", "whoami"))
+        return unseen(result, show_user(facts))
     if isinstance(result, Refused):
         return judge_error(result.reason, facts)
     if result.read == result.written and result.deleted == 1:
-        return passed(f"{result.key}: written, read back the same, deleted")
-    evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {result.deleted} keys"
-    return failed(evidence, facts.commands.redis("info", "replication"))
+        return passed(f"wrote, read back and deleted {result.key}")
+    deleted = counted(result.deleted, "key")
+    evidence = f"wrote {result.written!r}, read {result.read!r}, deleted {deleted}"
+    return failed(evidence, show_info(facts, "replication"))
 
 
-MOVED = "use the server that they were moved to; this one only keeps what it had"
+MOVED = "connect to the server that the jobs were moved to. This server only has the old data"
 """The advice for an old server that `sturdis migrate` has made read-only."""
 
 
 def _role(spec: Spec, facts: ServerFacts) -> Judgement:
     if info(facts, "role") == "master":
-        return passed(f"master, with {number(facts, 'connected_slaves')} replicas")
+        return passed(f"master, with {counted(number(facts, 'connected_slaves'), 'replica')}")
     master = Address(info(facts, "master_host"), number(facts, "master_port"))
     if not master.port:
-        return failed("it refuses writes, and follows no server: its jobs were moved", MOVED)
+        return failed(
+            "the server is read-only and has no master, because its jobs were moved", MOVED
+        )
     return judge_replica(spec, facts, master)
 
 
 def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
     field = "min_slaves_good_slaves"  # INFO has it only where writes depend on replicas
-    fields = known(facts.info, facts.commands.redis("info", "replication"))
+    fields = known(facts.info, show_info(facts, "replication"))
     if field not in fields:
         info(facts, "role")  # a proxy may leave out the whole section
         return passed("writes do not depend on replicas")
     config = facts.config if isinstance(facts.config, Mapping) else {}
     wanted = max(1, replies.number(config, "min-replicas-to-write"))
-    evidence = f"{number(facts, field)} of the {wanted} that a write needs are connected"
+    connected = f"{counted(number(facts, field), 'replica is', 'replicas are')} connected"
+    evidence = f"{connected}, and writes require {wanted}"
     if number(facts, field) >= wanted:
         if "min-replicas-to-write" not in config:
             if isinstance(facts.round_trip, RoundTrip):
-                return passed(f"{number(facts, field)} are connected, and a write was accepted")
+                return passed(f"{connected}, and a test write was accepted")
             setting(facts, "min-replicas-to-write")  # raises: one replica may be too few
         return passed(evidence)
     if spec.archive.max_loss is not None or replies.archivers(fields):
-        return failed("the archive is too far behind, or its archiver is gone", AWAIT_ARCHIVE)
+        return failed("the backup process is too far behind, or is not running", AWAIT_ARCHIVE)
     do = restore_replicas(facts.commands)
     is_alone = facts.is_watched is False and facts.sentinels is None and facts.slots is None
     if is_alone and fields.get("connected_slaves") == "0" and not has_our_file(facts):
-        do += "\nonly if it is meant to run alone, without any replica or archiver: "
-        do += change(facts, {"min-replicas-to-write": "0"})
+        lower = change(facts, {"min-replicas-to-write": "0"})
+        do = steps(
+            do, f"only if the server is meant to run without any replica or backup process, {lower}"
+        )
     return failed(evidence, do)
 
 
 AWAIT_ARCHIVE = (
-    "see what the archiver says, and whether its store can be written: the server accepts writes "
-    "again when the archive has caught up"
+    "check the log of the backup process, and whether it can write to the backup location. The "
+    "server accepts writes again once the backup has caught up"
 )
 """The advice when writes are refused because the archiver has fallen behind."""
 
 
 def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
-    scrape, do = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
+    scrape, verify = facts.scrape, facts.commands.sturdis("verify", "--metrics", "URL")
+    do = step("pass the URL of the metrics endpoint", verify)
     if isinstance(scrape, NotVisible):
         return not_applicable(scrape.reason, do)
     if isinstance(scrape, Unseen):
@@ -126,34 +141,37 @@ def _metrics(_spec: Spec, facts: ServerFacts) -> Judgement:
     show = shell_command("curl", "-s", scrape.url)
     if facts.cluster is not None and scrape.url.startswith("/"):
         show = facts.commands.kubectl("get", "--raw", scrape.url)
+    show = step("check what the metrics endpoint returns", show)
     if isinstance(scrape, NoScrape):
         judge = unknown if scrape.timed_out else failed
         return judge(scrape.reason, show)
     up = scrape.samples.get("redis_up")
     if up == 1:
         return passed(f"redis_up 1 at {scrape.url}")
-    shown = "no redis_up" if up is None else f"redis_up {up:g}"
+    shown = "no redis_up metric" if up is None else f"redis_up {up:g}"
     return failed(f"{shown} at {scrape.url}", show)
 
 
 def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if known(facts.password_required, facts.commands.redis("ping")):
+    if known(facts.password_required, try_without_password(facts)):
         return passed("a password is required")
     if is_dragonfly(facts):
         return _access_to_dragonfly(facts)
     bind = setting(facts, "bind")
     listening = [address.removeprefix("-") for address in bind.split()]
     if listening and all(address in LOOPBACK for address in listening):
-        return _local_only(facts, f"only this machine can connect: bind {bind}")
+        return _local_only(facts, f"only local clients can connect (bind {bind})")
     if setting(facts, "protected-mode") == "yes" and not (bind and _is_before_7(facts)):
-        return _local_only(facts, "protected-mode refuses other machines")
+        return _local_only(facts, "protected-mode blocks clients on other machines")
     if facts.cluster is not None:
         return _access_in_cluster(facts.cluster)
-    shown = bind or "every address"
+    shown = bind or "all interfaces"
     return warned(
         f"no password is required, and the server listens on {shown}",
-        "set requirepass, or bind 127.0.0.1, in the server's redis.conf; then "
-        + safe_restart(facts),
+        steps(
+            "set `requirepass` or `bind 127.0.0.1` in the server's redis.conf",
+            f"then {safe_restart(facts)}",
+        ),
     )
 
 
@@ -162,13 +180,17 @@ def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
     listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
     shown = ", ".join(listening)
     if listening and all(address in LOOPBACK for address in listening):
-        return _local_only(facts, f"only this machine can connect: it listens on {shown}")
-    evidence = f"listens on {shown}" if listening else "does not show where it listens"
+        return _local_only(facts, f"only local clients can connect (it listens on {shown})")
+    evidence = (
+        f"listens on {shown}" if listening else "does not report which addresses it listens on"
+    )
     bind = ", or with --bind=127.0.0.1" if listening else ""
     return warned(
         f"no password is required, and Dragonfly {evidence}",
-        f"start it with --requirepass=PASSWORD{bind}. "
-        + SAVE_FIRST.format(save=facts.commands.redis("save")),
+        steps(
+            f"restart Dragonfly with --requirepass=PASSWORD{bind}",
+            SAVE_FIRST.format(save=facts.commands.redis("save")),
+        ),
     )
 
 
@@ -182,20 +204,35 @@ def _local_only(facts: ServerFacts, reason: str) -> Judgement:
     host = urlsplit(facts.address).hostname
     if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
         return unknown(
-            f"no password; {reason}, yet it answers at {host}, perhaps through a proxy",
+            (
+                f"no password is required, and {reason}. However, the server answers at {host}, "
+                "possibly through a proxy"
+            ),
             "set a password, or check who can reach that address",
         )
-    return passed(f"no password, but {reason}")
+    return passed(f"no password is required, but {reason}")
 
 
 def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
     apply = cluster.commands.sturdis("apply")
-    do = f"access: {{passwordSecret: NAME, networkPolicy: true}} in the spec, then {apply}"
+    do = step(
+        (
+            "set `access: {passwordSecret: NAME, networkPolicy: true}` in sturdis.yaml, then "
+            "deploy the change"
+        ),
+        apply,
+    )
     for ref, live in cluster.live.items():
         if ref.kind == NETWORK_POLICY and isinstance(live, Unseen):
-            return unknown(f"no password is required; {live.reason}", do)
+            return unknown(
+                f"no password is required, and the NetworkPolicy could not be read: {live.reason}",
+                do,
+            )
         if ref.kind == NETWORK_POLICY and isinstance(live, dict):
-            evidence = f"no password; {ref} exists, but not every network enforces such policies"
+            evidence = (
+                f"no password is required. The cluster has {ref}, but not every network plugin "
+                "enforces network policies"
+            )
             return unknown(evidence, do)
     return warned("no password is required, and every pod in the cluster can reach the port", do)
 
@@ -203,8 +240,8 @@ def _access_in_cluster(cluster: ClusterFacts) -> Judgement:
 ANSWERING = (
     Check(
         "ping",
-        "PING is answered with PONG",
-        "LOADING, MISCONF and NOAUTH are replies too, but from a server that cannot be used.",
+        "the server answers PING with PONG",
+        "A server that answers with an error, such as LOADING, MISCONF or NOAUTH, cannot be used.",
         _ping,
         problem="the server does not answer PING with PONG",
         fail=Severity.CRITICAL,
@@ -213,14 +250,14 @@ ANSWERING = (
     Check(
         "roundtrip",
         "a key can be written, read and deleted",
-        "A server that refuses writes stops every queue, and may still answer PING.",
+        "A server that rejects writes stops every queue, even if it still answers PING.",
         _round_trip,
-        problem="a key cannot be written, read and deleted",
+        problem="writing, reading or deleting a test key failed",
     ),
     Check(
         "role",
         "the server is a master",
-        "Writes to a replica are refused or lost, and its workers loop on errors.",
+        "Writes to a replica are rejected or lost, and workers get stuck in an error loop.",
         _role,
         problem="the server is a replica",
         fail=Severity.CRITICAL,
@@ -228,7 +265,10 @@ ANSWERING = (
     Check(
         "replicas",
         "enough replicas are connected for writes",
-        "Below min-replicas-to-write the server refuses every job, and still answers PING.",
+        (
+            "With fewer replicas than min-replicas-to-write, the server rejects every job, even "
+            "though it still answers PING."
+        ),
         _replicas,
         problem="writes are refused: too few replicas are connected",
         fail=Severity.CRITICAL,
@@ -241,17 +281,17 @@ AROUND = (
     Check(
         "metrics",
         "the metrics endpoint reports redis_up 1",
-        "Without metrics, alerts stay silent when they are needed.",
+        "Without metrics, your alerts do not fire when something goes wrong.",
         _metrics,
         problem="no metrics are available",
         fail=Severity.MINOR,
     ),
     Check(
         "access",
-        "only authorised clients can connect",
+        "only authorized clients can connect",
         "Anyone who can connect can read and delete every job.",
         _access,
-        problem="anyone who reaches the port can connect",
+        problem="anyone who can reach the port can connect",
         settings=("bind", "port", "protected-mode"),
     ),
 )

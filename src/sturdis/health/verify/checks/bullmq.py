@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+from sturdis.health.verify.checks.advice import show_info, show_user, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -25,7 +26,7 @@ from sturdis.model.bullmq.queues import FINISHED, QueueSnapshot
 from sturdis.model.facts import Refused, ServerFacts, Unseen
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
-from sturdis.text.units import human_bytes, joined, listed
+from sturdis.text.units import capitalized, counted, human_bytes, joined, listed
 
 UNDECLARED = "undeclared keys in scripts"
 """The feature that Dragonfly lacks by default."""
@@ -55,35 +56,43 @@ See docs/decisions/checks.md#thresholds.
 def _job(_spec: Spec, facts: ServerFacts) -> Judgement:
     job = facts.job
     if isinstance(job, Unseen):
-        return unseen(job, facts.commands.redis("acl", "whoami"))
-    show_errors = facts.commands.redis("info", "errorstats")
+        return unseen(job, show_user(facts))
+    show_errors = show_info(facts, "errorstats")
     if isinstance(job, Refused):
         return failed(job.reason, show_errors)
-    evidence = f"{job.queue}:{job.job_id}: {job.state}"
+    evidence = f"the test job {job.queue}:{job.job_id}"
     if job.state == "completed" and job.sent == job.returned:
-        return passed(f"{evidence} after {job.milliseconds:.0f}ms, then cleaned up")
-    return failed(f"{evidence}; sent {job.sent!r}, returned {job.returned!r}", show_errors)
+        return passed(f"{evidence} completed after {job.milliseconds:.0f}ms, and was removed")
+    evidence += f" is in the state {job.state}. Sent {job.sent!r}, returned {job.returned!r}"
+    return failed(evidence, show_errors)
 
 
 def _features(_spec: Spec, facts: ServerFacts) -> Judgement:
-    features = known(facts.features, facts.commands.redis("acl", "whoami"))
+    features = known(facts.features, show_user(facts))
     if not features.missing:
         return passed(f"all {features.tried} features work")
     show_release = facts.commands.redis("info", "server")
     if is_dragonfly(facts) and UNDECLARED in features.missing:
         return failed(
             f"{UNDECLARED}: {features.missing[UNDECLARED]}",
-            "start Dragonfly with --cluster_mode=emulated --lock_on_hashtags, and give each queue "
-            "a hash tag; or with --default_lua_flags=allow-undeclared-keys --proactor_threads=1. "
-            + SAVE_FIRST.format(save=facts.commands.redis("save")),
+            steps(
+                (
+                    "restart Dragonfly with --cluster_mode=emulated --lock_on_hashtags, and "
+                    "give each queue a hash tag"
+                ),
+                "or restart it with --default_lua_flags=allow-undeclared-keys --proactor_threads=1",
+                SAVE_FIRST.format(save=facts.commands.redis("save")),
+            ),
         )
-    missing = "; ".join(f"{feature}: {reply}" for feature, reply in features.missing.items())
-    upgrade = restarting(facts, "run one from the test matrix")
-    return failed(missing, f"{show_release}    shows the release; {upgrade}")
+    missing = "\n".join(f"{feature}: {reply}" for feature, reply in features.missing.items())
+    upgrade = restarting(
+        facts, "switch to a version of Redis or Valkey that Sturdis is tested with"
+    )
+    return failed(missing, steps(step("check the server's version", show_release), upgrade))
 
 
 def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
+    queues = known(facts.queues, show_user(facts))
     large = [
         (queue.queue, state, queue.counts[state])
         for queue in queues
@@ -91,55 +100,74 @@ def _retention(_spec: Spec, facts: ServerFacts) -> Judgement:
         if queue.counts.get(state, 0) > FINISHED_KEPT
     ]
     if not large:
-        return _no_queue_affected(facts, queues, f"keeps more than {FINISHED_KEPT} finished jobs")
+        return _no_queue_affected(facts, queues, f"keeps more than {FINISHED_KEPT:,} finished jobs")
     option = {"completed": "removeOnComplete", "failed": "removeOnFail"}
     name, state, _count = large[0]
     failed_too = ("--keep-failed", "1h") if state == "failed" else ()
     clean = facts.commands.sturdis("queues clean", name.base, *failed_too)
     return warned(
-        joined((f"{queue}: {count} {kind}" for queue, kind, count in large), QUEUES_SHOWN),
-        f"set {option[state]}: {{count: 1000}} in the job options\n"
-        f"{clean}    saves those older than an hour (--keep) in a file and deletes them",
+        joined((f"{queue}: {count:,} {kind} jobs" for queue, kind, count in large), QUEUES_SHOWN),
+        steps(
+            f"set `{option[state]}: {{count: 1000}}` in the job options",
+            step(
+                (
+                    "delete the jobs that finished more than an hour ago (see --keep). This "
+                    "saves them to a file first"
+                ),
+                clean,
+            ),
+        ),
     )
 
 
 def _events(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
+    queues = known(facts.queues, show_user(facts))
     large = [
         queue
         for queue in queues
         if queue.events > EVENTS_SLACK * queue.events_limit or queue.events_bytes > EVENTS_BYTES
     ]
     if not large:
-        return _no_queue_affected(facts, queues, "has a large events stream")
+        return _no_queue_affected(facts, queues, "has a large event stream")
     first = large[0].queue
     trim = facts.commands.redis("xtrim", first.key("events"), "maxlen", "1000", db=first.db)
     return warned(
         joined(
             (
-                f"{snapshot.queue}: {snapshot.events} events, {human_bytes(snapshot.events_bytes)}"
+                (
+                    f"{snapshot.queue}: {counted(snapshot.events, 'event')}, "
+                    f"{human_bytes(snapshot.events_bytes)}"
+                )
                 for snapshot in large
             ),
             QUEUES_SHOWN,
         ),
-        f"{trim}    shortens the first; set streams: {{events: {{maxLen: 1000}}}} in the queue "
-        "options; return less data from jobs",
+        steps(
+            step("trim the event stream" + (" of the first queue" if large[1:] else ""), trim),
+            (
+                "set `streams: {events: {maxLen: 1000}}` in the queue options, and return less "
+                "data from your jobs"
+            ),
+        ),
     )
 
 
 def _formats(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
+    queues = known(facts.queues, show_user(facts))
     older = [queue for queue in queues if queue.older]
     if not older:
-        return _no_queue_affected(facts, queues, "has keys of an older BullMQ")
+        return _no_queue_affected(facts, queues, "has keys from an older BullMQ version")
     return warned(
         joined((f"{queue.queue}: {', '.join(queue.older)}" for queue in older), QUEUES_SHOWN),
-        "before BullMQ 6, resume and drain these queues with the BullMQ that wrote them",
+        (
+            "before you upgrade to BullMQ 6, resume these queues and let their jobs finish on the "
+            "version that created them"
+        ),
     )
 
 
 def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
-    queues = known(facts.queues, facts.commands.redis("acl", "whoami"))
+    queues = known(facts.queues, show_user(facts))
     info = facts.seen_info
     # Sentinels need a replica, and subscribe to a channel on the master.
     may_be_watched = info.get("connected_slaves", "0") != "0" and info.get("pubsub_channels") != "0"
@@ -149,18 +177,23 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
             by_release.setdefault(queue.release, []).append(str(queue.queue))
     if not by_release:
         return _no_defect(facts, queues)
-    steps = (
-        f"{release} to {releases.defects(release)[0].better}" for release in sorted(by_release)
+    upgrades = (
+        f"from {release} to {releases.defects(release)[0].better} or newer"
+        for release in sorted(by_release)
     )
     evidence = []
     for release, names in sorted(by_release.items()):
         defects = releases.defects(release, by_sentinels=may_be_watched)
-        described = "; ".join(f"{defect.what} [{defect.reference}]" for defect in defects)
-        evidence.append(f"BullMQ {release} ({listed(names, QUEUES_SHOWN)}): {described}")
+        described = ". ".join(
+            capitalized(f"{defect.what} [{defect.reference}]") for defect in defects
+        )
+        evidence.append(f"BullMQ {release} is used by {listed(names, QUEUES_SHOWN)}. {described}")
     return warned(
         joined(evidence, QUEUES_SHOWN),
-        f"upgrade BullMQ {', '.join(steps)} or newer. Until then, restart the workers after each "
-        "restart of the server",
+        steps(
+            f"upgrade BullMQ {', and '.join(upgrades)}",
+            "until then, restart the workers whenever the server restarts",
+        ),
     )
 
 
@@ -168,13 +201,16 @@ def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement
     """Judge queues with no known BullMQ defect. A pass needs every queue's BullMQ version."""
     if any(releases.defects(queue.release) for queue in queues):
         number(facts, "connected_slaves")  # raises if it is not known whether Sentinels matter
-    judgement = _no_queue_affected(facts, queues, "was last opened by a BullMQ with such a defect")
+    judgement = _no_queue_affected(
+        facts, queues, "was last opened by a BullMQ version with such a bug"
+    )
     if unversioned := [str(queue.queue) for queue in queues if not queue.release]:
         evidence = (
-            f"no release of BullMQ for Node is recorded for {listed(unversioned, QUEUES_SHOWN)}"
+            f"no version of BullMQ for Node is recorded for {listed(unversioned, QUEUES_SHOWN)}"
         )
         return not_applicable(
-            evidence, "compare the workers' release with docs/decisions/checks.md"
+            evidence,
+            "compare your workers' BullMQ version with the list in docs/decisions/checks.md",
         )
     return judgement
 
@@ -186,11 +222,12 @@ def _no_queue_affected(facts: ServerFacts, queues: Sequence[QueueSnapshot], what
 
 def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
-    sample = known(facts.sample, facts.commands.redis("acl", "whoami"))
+    sample = known(facts.sample, show_user(facts))
     limit = memory_limit(facts)
     evidence = (
-        f"{sample.stray} of {sample.looked_at} sampled keys, of {sample.total}, belong to no queue "
-        f"and never expire: about {human_bytes(sample.stray_bytes)}"
+        f"{sample.stray:,} of {counted(sample.looked_at, 'sampled key')} ({sample.total:,} in "
+        "total) are outside any queue and never expire. Such keys use about "
+        f"{human_bytes(sample.stray_bytes)}"
     )
     if percent(sample.stray_bytes, limit) <= STRAY_SHARE:
         if facts.coverage.failures:  # a database is missing from the sample
@@ -202,13 +239,15 @@ def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
         if percent(unexplained_bytes, limit) <= STRAY_SHARE:
             return passed(evidence)
         return unknown(
-            f"{evidence}; but the sample does not account for {human_bytes(unexplained_bytes)} of "
-            "the data",
-            "redis-cli --memkeys    reads all keys, and names the largest",
+            (
+                f"{evidence}. However, the sample does not account for "
+                f"{human_bytes(unexplained_bytes)} of the data"
+            ),
+            step("scan all keys to find the largest", "redis-cli --memkeys"),
         )
     return warned(
-        f"{evidence} of {human_bytes(limit)}; for example {', '.join(sample.examples)}",
-        "set an expiry on cached keys (SET … EX), or keep them on another server",
+        f"{evidence} of {human_bytes(limit)}. Examples: {', '.join(sample.examples)}",
+        "set a TTL on cached keys (SET … EX), or move them to another server",
     )
 
 
@@ -216,30 +255,30 @@ BULLMQ = (
     Check(
         "bullmq.features",
         "the server supports every feature that BullMQ needs",
-        "A missing feature goes unnoticed until a job needs it.",
+        "A missing feature only causes errors once a job needs it.",
         _features,
-        problem="the server lacks features that BullMQ needs",
+        problem="the server does not support all features that BullMQ needs",
     ),
     Check(
         "bullmq.job",
-        "a BullMQ job is added, processed, completed and cleaned up",
-        "One job tests it all together: Lua scripts, blocking reads, streams and locks.",
+        "a BullMQ test job can be added, processed and removed",
+        "The test job uses what real jobs need: Lua scripts, blocking reads, streams and locks.",
         _job,
-        problem="a BullMQ job does not complete",
+        problem="a BullMQ test job did not complete",
     ),
     Check(
         "bullmq.retention",
-        "queues keep a bounded number of finished jobs",
-        "BullMQ keeps every finished job unless configured otherwise, until memory is full.",
+        "queues keep a limited number of finished jobs",
+        "By default, BullMQ keeps every finished job, which eventually fills the memory.",
         _retention,
-        problem="queues keep many finished jobs",
+        problem="too many finished jobs are kept",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
     ),
     Check(
         "bullmq.events",
-        "events streams stay small",
-        "An event holds the return value of its job, and outlives the job.",
+        "event streams are small",
+        "Events contain the return values of jobs, and remain after the jobs are removed.",
         _events,
         problem="a queue's events use a lot of memory",
         fail=Severity.MINOR,
@@ -247,28 +286,35 @@ BULLMQ = (
     ),
     Check(
         "bullmq.formats",
-        "no queue holds jobs that only an older BullMQ finds",
-        "BullMQ 6 neither processes nor counts them.",
+        "no queue has jobs in a format that BullMQ 6 cannot read",
+        "BullMQ 6 does not process or count these jobs.",
         _formats,
-        problem="BullMQ 6 does not find some jobs of an older BullMQ",
+        problem="BullMQ 6 cannot see some jobs from an older version",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
     ),
     Check(
         "bullmq.release",
-        "no BullMQ in use has a known defect that stops its workers",
-        "Such workers run on and take no jobs, without any error, until they are restarted.",
+        "the BullMQ versions in use have no known bug that stops workers",
+        (
+            "Affected workers keep running and log no errors, but do not pick up jobs until you "
+            "restart them."
+        ),
         _releases,
-        problem="a known defect of this BullMQ can stop its workers",
+        problem="this BullMQ version has a known bug that can stop workers",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
     ),
     Check(
         "keys.expiry",
-        "keys that belong to no queue expire",
-        "With noeviction, a cache that never expires fills the memory until jobs are rejected.",
+        "keys outside of queues have a TTL",
+        (
+            "With noeviction, cached keys that never expire fill the memory until the server "
+            "rejects "
+            "jobs."
+        ),
         _stray,
-        problem="keys without an expiry fill the memory",
+        problem="keys without a TTL are filling the memory",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
     ),

@@ -5,6 +5,7 @@ from typing import TypeVar
 
 from msgspec import Struct
 
+from sturdis.health.verify.checks.advice import show_info, show_setting, step
 from sturdis.model import servers
 from sturdis.model.facts import NOT_TRIED, ClusterFacts, LiveObject, NotVisible, ServerFacts, Unseen
 from sturdis.model.manifests import Manifest, Ref
@@ -15,7 +16,10 @@ from sturdis.text.invocation import sturdis
 Fact = TypeVar("Fact")
 
 
-WRITING = "add --write: it writes only below sturdis:verify, and cleans up"
+WRITING = (
+    "pass --write to run this check. It only writes temporary keys (sturdis:verify:*), and "
+    "deletes them again"
+)
 """The advice for a test that was skipped because it would write."""
 
 
@@ -112,8 +116,8 @@ def in_cluster(facts: ServerFacts) -> ClusterFacts:
         UndecidedError: The server was not reached through a cluster.
     """
     if facts.cluster is None:
-        do = f"{sturdis()} verify --context CONTEXT"
-        raise UndecidedError(not_applicable("not reached through a cluster", do))
+        do = step("pass the Kubernetes context", f"{sturdis()} verify --context CONTEXT")
+        raise UndecidedError(not_applicable("the server was not reached through Kubernetes", do))
     return facts.cluster
 
 
@@ -123,7 +127,7 @@ def known_object(live: LiveObject, ref: Ref, do: str) -> Manifest:
     Raises:
         UndecidedError: It could not be read, or does not exist, which is a failure.
     """
-    manifest = known(live, "get permission to read it, then run this again")
+    manifest = known(live, "ask for permission to read this object, then run the command again")
     if manifest is None:
         raise UndecidedError(failed(f"{ref} does not exist", do))
     return manifest
@@ -135,7 +139,7 @@ def info(facts: ServerFacts, field: str) -> str:
     Raises:
         UndecidedError: INFO was refused, or has no such field.
     """
-    do = facts.commands.redis("info")
+    do = show_info(facts)
     fields = known(facts.info, do)
     if field not in fields:
         if servers.is_dragonfly(fields):
@@ -144,11 +148,11 @@ def info(facts: ServerFacts, field: str) -> str:
         if provider is not None and not provider.is_container:
             # Running INFO again would show the user no more than it has shown us.
             undecided = not_applicable if field in provider.info_omits else unknown
-            look_elsewhere = f"see the console and metrics of {provider.name}"
+            look_elsewhere = f"check the console and metrics of {provider.name}"
             raise UndecidedError(
                 undecided(f"{provider.name} does not report {field}", look_elsewhere)
             )
-        raise UndecidedError(unknown(f"INFO has no field {field}", do))
+        raise UndecidedError(unknown(f"INFO does not report {field}", do))
     return fields[field]
 
 
@@ -161,7 +165,7 @@ def number(facts: ServerFacts, field: str) -> int:
     value = info(facts, field)
     if not value.isascii() or not value.isdigit():
         raise UndecidedError(
-            unknown(f"INFO says {field}:{value}, not a number", facts.commands.redis("info"))
+            unknown(f"INFO shows {field}:{value}, which is not a number", show_info(facts))
         )
     return int(value)
 
@@ -178,7 +182,7 @@ def require_forks(facts: ServerFacts) -> None:
         UndecidedError: It is a Dragonfly.
     """
     if is_dragonfly(facts):
-        do = facts.commands.redis("info", "memory")
+        do = show_info(facts, "memory")
         raise UndecidedError(not_applicable("Dragonfly does not fork", do))
 
 
@@ -190,8 +194,8 @@ def memory_limit(facts: ServerFacts) -> int:
     """
     limit = number(facts, "maxmemory")
     if limit == 0:
-        do = facts.commands.redis("config", "get", "maxmemory")
-        raise UndecidedError(not_applicable("no maxmemory is set", do))
+        do = show_setting(facts, "maxmemory")
+        raise UndecidedError(not_applicable("maxmemory is not set", do))
     return limit
 
 
@@ -217,10 +221,8 @@ def require_queues(facts: ServerFacts) -> None:
         UndecidedError: The server evicts keys and has no queue.
     """
     if is_cache(facts):
-        show_policy = facts.commands.redis("config", "get", "maxmemory-policy")
-        raise UndecidedError(
-            not_applicable(f"{NO_QUEUE}, and it evicts keys as a cache", show_policy)
-        )
+        evidence = f"{NO_QUEUE}. It evicts keys, so it looks like a cache"
+        raise UndecidedError(not_applicable(evidence, show_setting(facts, "maxmemory-policy")))
 
 
 def require_all_queues(facts: ServerFacts) -> None:
@@ -230,9 +232,14 @@ def require_all_queues(facts: ServerFacts) -> None:
         UndecidedError: There may be more queues.
     """
     if not facts.coverage.is_complete:
-        verify = facts.commands.sturdis("verify")
-        do = f"from a machine nearer to the server, or with more rights: {verify}"
-        raise UndecidedError(unknown(f"there may be more queues: {facts.coverage}", do))
+        do = step(
+            (
+                "run the checks from a machine closer to the server, or as a user with more "
+                "permissions"
+            ),
+            facts.commands.sturdis("verify"),
+        )
+        raise UndecidedError(unknown(f"some queues may have been missed: {facts.coverage}", do))
 
 
 def require_append_only(facts: ServerFacts) -> None:
@@ -242,7 +249,7 @@ def require_append_only(facts: ServerFacts) -> None:
         UndecidedError: The AOF is off, or INFO does not say.
     """
     if info(facts, "aof_enabled") == "0":
-        do = facts.commands.redis("config", "get", "appendonly")
+        do = show_setting(facts, "appendonly")
         raise UndecidedError(not_applicable("the append-only file is off", do))
 
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from sturdis.access.kubernetes import owners, placement, troubles
 from sturdis.access.kubernetes.troubles import DeploymentState
+from sturdis.health.verify.checks.advice import redeploy, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -19,7 +20,7 @@ from sturdis.health.verify.checks.check import (
     unknown,
     warned,
 )
-from sturdis.health.verify.checks.monitor import describe_selector, judge_selection, matches
+from sturdis.health.verify.checks.monitor import describe_selector, judge_monitor, pod_port
 from sturdis.model import manifests
 from sturdis.model import spec as specs
 from sturdis.model.facts import (
@@ -34,7 +35,6 @@ from sturdis.model.manifests import (
     CLAIM,
     NAMESPACE,
     SERVICE,
-    SERVICE_MONITOR,
     STATEFUL_SET,
     Manifest,
     Ref,
@@ -44,7 +44,7 @@ from sturdis.model.manifests import (
 )
 from sturdis.model.render import metadata, objects
 from sturdis.model.render.proxy import workload_ref
-from sturdis.model.report import Severity, Verdict
+from sturdis.model.report import Severity
 from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 from sturdis.text import units
@@ -53,11 +53,15 @@ SHOWN_DIFFERENCES = 3
 """Maximum number of differences that a message names; the rest are counted."""
 
 
+def _describe(cluster: ClusterFacts, subject: str, *words: str) -> str:
+    return step(f"inspect the {subject}", cluster.commands.kubectl("describe", *words))
+
+
 def _pod(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     pod, status = cluster.pod, cluster.pod.get("status", {})
     name = pod["metadata"]["name"]
-    describe = cluster.commands.kubectl("describe", "pod", name)
+    describe = _describe(cluster, "pod", "pod", name)
     if "deletionTimestamp" in pod["metadata"]:
         return failed(
             f"{name} has been terminating since {pod['metadata']['deletionTimestamp']}", describe
@@ -66,12 +70,18 @@ def _pod(spec: Spec, facts: ServerFacts) -> Judgement:
         return _not_ready(spec, cluster)
     evidence = f"{name} is Running and Ready on {pod['spec'].get('nodeName', 'no node')}"
     if restarted := dict(_restarted(status)):
-        do = cluster.commands.kubectl("logs", name, "-c", next(iter(restarted)), "--previous")
-        return warned("; ".join((evidence, *restarted.values())), do)
+        logs = cluster.commands.kubectl("logs", name, "-c", next(iter(restarted)), "--previous")
+        return warned(
+            ". ".join((evidence, *restarted.values())),
+            step("check the log from before the restart", logs),
+        )
     if _is_outdated(spec, cluster):
-        do = cluster.commands.kubectl("rollout", "status", f"statefulset/{spec.name}")
-        return warned(f"{evidence}; a newer revision has not been rolled out yet", do)
-    return passed(f"{evidence}, never restarted")
+        rollout = cluster.commands.kubectl("rollout", "status", f"statefulset/{spec.name}")
+        return warned(
+            f"{evidence}. A newer revision has not been rolled out yet",
+            step("check the rollout", rollout),
+        )
+    return passed(f"{evidence}, and has never restarted")
 
 
 def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
@@ -92,12 +102,12 @@ def _not_ready(spec: Spec, cluster: ClusterFacts) -> Judgement:
         for status in troubles.container_statuses(pod)
         if not status.get("ready")
     ]
-    evidence = f"{name} is {phase}; not ready: {', '.join(waiting) or 'the pod'}"
-    return failed(evidence, cluster.commands.kubectl("describe", "pod", name))
+    evidence = f"{name} is {phase}. Not ready: {', '.join(waiting) or 'the pod'}"
+    return failed(evidence, _describe(cluster, "pod", "pod", name))
 
 
 def _describe_exit(terminated: Manifest) -> str:
-    return f"{terminated.get('reason', 'its end')} (status {terminated.get('exitCode')})"
+    return f"{terminated.get('reason', 'an exit')} (exit code {terminated.get('exitCode')})"
 
 
 def _restarted(status: Manifest) -> Iterator[tuple[str, str]]:
@@ -105,10 +115,14 @@ def _restarted(status: Manifest) -> Iterator[tuple[str, str]]:
     for container in status.get("containerStatuses", ()):
         if count := container.get("restartCount", 0):
             last = container.get("lastState", {}).get("terminated", {})
-            why = f", last after {_describe_exit(last)} at {last.get('finishedAt')}" if last else ""
+            why = (
+                f", most recently after {_describe_exit(last)} at {last.get('finishedAt')}"
+                if last
+                else ""
+            )
             times = "once" if count == 1 else f"{count} times"
             name = container["name"]
-            yield name, f"container {name} was restarted {times}{why}"
+            yield name, f"Container {name} was restarted {times}{why}"
 
 
 def _is_outdated(spec: Spec, cluster: ClusterFacts) -> bool:
@@ -127,17 +141,22 @@ def _image(_spec: Spec, facts: ServerFacts) -> Judgement:
         container["name"]: container["image"] for container in cluster.pod["spec"]["containers"]
     }
     mismatched = [
-        f"{name} runs {running.get(name, 'nothing')}, not {image}"
+        f"{name} runs {running.get(name, 'nothing')} instead of {image}"
         for name, image in wanted.items()
         if running.get(name) != image
     ]
     unpinned = [f"{name} runs {image}" for name, image in running.items() if not is_pinned(image)]
     apply = cluster.commands.sturdis("apply")
     if unpinned:
-        evidence = f"{'; '.join(unpinned)}: without a tag, or with one that moves"
-        return failed(evidence, f"set a release in the spec, then {apply}")
+        evidence = (
+            f"{', '.join(unpinned)}. An image without a tag, or with `latest`, can change at any "
+            "time"
+        )
+        return failed(
+            evidence, step("pin a version in sturdis.yaml, then deploy the change", apply)
+        )
     if mismatched:
-        return failed("; ".join(mismatched), apply)
+        return failed(", ".join(mismatched), redeploy(cluster))
     return passed(", ".join(running.values()))
 
 
@@ -160,7 +179,7 @@ def is_pinned(image: str) -> bool:
 
 def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    drifted, unreadable, left_out, steps = [], [], [], [cluster.commands.sturdis("apply")]
+    drifted, unreadable, left_out, fixes = [], [], [], [redeploy(cluster)]
     for manifest in cluster.wanted:
         ref = ref_of(manifest)
         live = cluster.live.get(ref)
@@ -171,22 +190,31 @@ def _drift(_spec: Spec, facts: ServerFacts) -> Judgement:
         elif live is None:
             drifted.append(f"{ref} does not exist")
         elif ref.kind == NAMESPACE and not _is_ours(live):
-            left_out.append(f"{ref}: not made by Sturdis")
+            left_out.append(f"{ref}: not created by Sturdis")
         else:
             wanted = objects.for_helm(manifest) if owners.helm_release(live) else manifest
             differences = list(manifests.drift(wanted, live))
             drifted += [f"{ref}: {difference}" for difference in differences]
             if any(difference.wanted == manifests.ABSENT.value for difference in differences):
                 edit = cluster.commands.kubectl("edit", str(ref))
-                steps.append(f"{edit}    removes what others have added, which stays otherwise")
+                fixes.append(
+                    step(
+                        "remove the fields that others have added, because a deploy keeps them",
+                        edit,
+                    )
+                )
     if drifted:
-        return failed(_summarize_drift(drifted), "\n".join(steps))
+        return failed(_summarize_drift(drifted), steps(*fixes))
     if unreadable:
-        return unknown("; ".join(unreadable), "get permission to read them, then run this again")
-    skipped = f"; not compared: {'; '.join(left_out)}" if left_out else ""
+        return unknown(
+            "\n".join(unreadable),
+            "ask for permission to read these objects, then run the command again",
+        )
+    skipped = f". Not compared: {'; '.join(left_out)}" if left_out else ""
     for_environment = f" for {cluster.commands.environment}" if cluster.commands.environment else ""
     return passed(
-        f"{len(cluster.wanted) - len(left_out)} objects match the spec{for_environment}{skipped}"
+        f"{len(cluster.wanted) - len(left_out)} objects match "
+        f"sturdis.yaml{for_environment}{skipped}"
     )
 
 
@@ -203,8 +231,8 @@ def by_git(do: str, spec: Spec, facts: ServerFacts) -> str:
     commands = facts.cluster.commands
     # The rendered tree covers all environments, so the command names none.
     render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
-    apply = re.escape(commands.sturdis("apply")) + "(?! --prepare)"
-    return re.sub(apply, lambda _match: f"{render}    and commit the result", do)
+    apply = re.escape(commands.sturdis("apply")) + "(?! --prepare)(.*)"
+    return re.sub(apply, lambda match: f"{render}{match[1]}\nThen commit the rendered files", do)
 
 
 def _is_ours(namespace: Manifest) -> bool:
@@ -222,25 +250,29 @@ def _summarize_drift(drifted: list[str]) -> str:
 POD_CHECKS = (
     Check(
         "cluster.pod",
-        "the pod is running and ready, and was never restarted",
-        "A restart means seconds of downtime, and its cause may recur.",
+        "the pod is running and ready, and has never restarted",
+        "A restart causes several seconds of downtime, and may happen again for the same reason.",
         _pod,
         problem="the pod is not ready, or was restarted",
     ),
     Check(
         "cluster.image",
-        "the images match the spec, and are pinned",
-        "With a tag that moves, any restart may bring another release, untested or older.",
+        "the images are pinned and match sturdis.yaml",
+        (
+            "With a floating tag, any restart can pull a different version, which may be "
+            "untested or "
+            "older."
+        ),
         _image,
-        problem="an image differs from the spec, or is not pinned",
+        problem="an image is not pinned, or does not match sturdis.yaml",
         fail=Severity.MINOR,
     ),
     Check(
         "cluster.drift",
-        "the objects in the cluster match the spec",
-        "The next apply reverts a change that is not in the spec.",
+        "the Kubernetes objects match sturdis.yaml",
+        "The next `apply` reverts changes that are not in sturdis.yaml.",
         _drift,
-        problem="objects in the cluster differ from the spec",
+        problem="Kubernetes objects differ from sturdis.yaml",
         fail=Severity.MINOR,
     ),
 )
@@ -254,15 +286,21 @@ ANSWERS = ("PONG", "NOAUTH", "LOADING", "MISCONF", "BUSY")
 def _claim(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     name = _claim_name(spec, cluster)
-    do = cluster.commands.kubectl("describe", "pvc", name)
+    do = _describe(cluster, "volume claim", "pvc", name)
     claim = known_object(cluster.claim, Ref(CLAIM, name), do)
     phase = claim.get("status", {}).get("phase", "unknown")
     storage_class = manifests.class_of(claim) or "none"
     if phase != "Bound":
-        return failed(f"{name} is {phase}, with class {storage_class}", do)
+        return failed(f"{name} is {phase}, with storage class {storage_class}", do)
     if storage_class != (wanted := specs.storage_class(spec) or storage_class):
-        evidence = f"{name} has class {storage_class}, not {wanted}"
-        return failed(evidence, f"set storage.class: {storage_class} in the spec, or move the data")
+        evidence = f"{name} has storage class {storage_class} instead of {wanted}"
+        return failed(
+            evidence,
+            (
+                f"set `storage.class: {storage_class}` in sturdis.yaml, or move the data to a new "
+                "volume"
+            ),
+        )
     return _claim_size(spec, claim, cluster)
 
 
@@ -276,25 +314,30 @@ def _claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Judgement
     requested = _bytes(claim["spec"]["resources"]["requests"]["storage"])
     size = _bytes(claim["status"].get("capacity", {}).get("storage", "0"))
     storage_class = manifests.class_of(claim) or "none"
-    evidence = f"{name} is Bound, {units.human_bytes(size)} of class {storage_class}"
+    evidence = f"{name} is Bound, with {units.human_bytes(size)} of storage class {storage_class}"
     if size < requested:
         conditions = "; ".join(
             f"{condition['type']}: {condition.get('message', '')}".rstrip(": ")
             for condition in claim["status"].get("conditions", ())
         )
-        evidence += f"; growing to {units.human_bytes(requested)}"
+        evidence += f". It is being resized to {units.human_bytes(requested)}"
         evidence += f" ({conditions})" if conditions else ""
         judge = warned if size >= wanted else failed
         describe = cluster.commands.kubectl("describe", "pvc", name)
-        return judge(evidence, f"{describe}    shows how far it is")
+        return judge(evidence, step("check the progress of the resize", describe))
     if size < wanted:
         return failed(
-            f"{evidence}; the spec says {units.human_bytes(wanted)}",
-            cluster.commands.sturdis("grow"),
+            f"{evidence}, but sturdis.yaml specifies {units.human_bytes(wanted)}",
+            step("resize the volume", cluster.commands.sturdis("grow")),
         )
     if requested > wanted:
-        evidence += f"; the spec says {units.human_bytes(wanted)}, and a claim cannot shrink"
-        return warned(evidence, f"set storage.size: {units.canonical_bytes(requested)} in the spec")
+        evidence += (
+            f", but sturdis.yaml specifies {units.human_bytes(wanted)}. A volume claim cannot "
+            "shrink"
+        )
+        return warned(
+            evidence, f"set `storage.size: {units.canonical_bytes(requested)}` in sturdis.yaml"
+        )
     return passed(evidence)
 
 
@@ -308,14 +351,14 @@ def _bytes(quantity: str) -> int:
 
 def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    ref, apply = Ref(SERVICE, spec.name, spec.namespace), cluster.commands.sturdis("apply")
+    ref, apply = Ref(SERVICE, spec.name, spec.namespace), redeploy(cluster)
     service = known_object(cluster.live.get(ref), ref, apply)
     wanted = objects.served_port(spec, service)
     # Until a change of proxy.everyNode is fully applied, the Service keeps its former route.
     is_direct = not metadata.is_replicated(spec) and selects(service, cluster.pod)
     is_proxied = metadata.has_proxy(spec) and wanted == REDIS_PORT and not is_direct
     if not is_proxied and service["spec"].get("selector") == metadata.proxy_selector(spec):
-        return unknown(f"service {spec.name} leads to a proxy that the spec does not have", apply)
+        return unknown(f"service {spec.name} routes to a proxy that is not in sturdis.yaml", apply)
     proxy = workload_ref(spec)
     backend = known_object(cluster.live.get(proxy), proxy, apply) if is_proxied else cluster.pod
     problem = _misrouting(service, backend["spec"].get("template", backend), wanted)
@@ -323,29 +366,31 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
     nearest = cluster.live.get(Ref(SERVICE, name, spec.namespace)) if is_proxied else service
     needs_ready = isinstance(nearest, dict) and not nearest["spec"].get("publishNotReadyAddresses")
     if needs_ready and not is_ready(cluster.pod):
-        problem = problem or f" has no endpoint for the server, since {name} is not ready"
+        problem = problem or f" has no endpoint for the server, because {name} is not ready"
     if problem:
         return failed(f"service {spec.name}{problem}", _to_route(spec, cluster))
     if service["spec"].get("clusterIP") == "None":
-        evidence = "is headless: clients keep the address of a deleted pod"
-        do = cluster.commands.kubectl("describe", "service", spec.name)
+        evidence = "is headless, so clients keep using the address of a deleted pod"
+        do = _describe(cluster, "Service", "service", spec.name)
         return warned(f"service {spec.name} {evidence}", do)
     if is_proxied:
-        return _proxy(spec, backend, cluster.commands.kubectl("describe", str(proxy)))
-    evidence = f"service {spec.name} leads to port {wanted} of {name}"
+        return _proxy(spec, backend, _describe(cluster, "proxy", str(proxy)))
+    evidence = f"service {spec.name} routes to port {wanted} of {name}"
     if metadata.has_proxy(spec) and is_direct:
-        evidence += ", not yet through the spec's proxy"
+        evidence += ", but not yet through the proxy from sturdis.yaml"
     elif metadata.has_proxy(spec):
-        return warned(f"{evidence}, and not to the master: clients must speak Sentinel", apply)
+        return warned(f"{evidence} instead of the master, so clients must support Sentinel", apply)
     return passed(evidence)
 
 
 def _to_route(spec: Spec, cluster: ClusterFacts) -> str:
     """Return the advice for a Service that misses its pod."""
     if metadata.selector(spec).items() <= cluster.pod["metadata"].get("labels", {}).items():
-        return cluster.commands.sturdis("apply")
+        return redeploy(cluster)
     prepare = cluster.commands.sturdis("apply", "--prepare")
-    return f"{prepare}    labels a pod that Sturdis did not deploy, and says how to go on"
+    return step(
+        "label the pod, which Sturdis did not deploy. The command prints the next steps", prepare
+    )
 
 
 def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
@@ -360,43 +405,36 @@ def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
     port = next((port for port in ports if port["port"] == wanted), None)
     if port is None:
         return f" has no port {wanted}"
-    if _pod_port(pod, port.get("targetPort", wanted)) != wanted:
-        return f": port {wanted} leads to port {port.get('targetPort')} of the pod"
+    if pod_port(pod, port.get("targetPort", wanted)) != wanted:
+        return f": port {wanted} routes to port {port.get('targetPort')} of the pod"
     return ""
 
 
 def _proxy(spec: Spec, workload: Manifest, do: str) -> Judgement:
     ready, wanted = manifests.ready_pods(workload)
     wanted = wanted if spec.proxy.every_node else spec.proxy.replicas
-    evidence = f"service {spec.name} leads to the proxy: {ready} of {wanted} pods ready"
+    evidence = f"service {spec.name} routes to the proxy, which has {ready} of {wanted} pods ready"
     if ready == 0:
         return failed(evidence, do)
     if ready < wanted and spec.proxy.every_node:
-        evidence += "; clients on the other nodes cannot connect"
+        evidence += ". Clients on the other nodes cannot connect"
     return warned(evidence, do) if ready < wanted else passed(evidence)
 
 
 def _placement(_spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
-    show = cluster.commands.kubectl("get", "pods", "-o", "wide")
+    show = step(
+        "check which nodes the pods run on", cluster.commands.kubectl("get", "pods", "-o", "wide")
+    )
     nodes = known(cluster.nodes, show)
     if crowded := placement.quorum_on_one_node(nodes, cluster.commands):
         return warned(*crowded)
     evidence = ", ".join(f"{pod} on {node}" for pod, node in nodes.items())
     if len(nodes) < metadata.SERVERS:
-        return unknown(f"only {len(nodes)} of {metadata.SERVERS} pods have a node", show)
+        return unknown(
+            f"only {len(nodes)} of {metadata.SERVERS} pods are scheduled on a node", show
+        )
     return passed(evidence)
-
-
-def _pod_port(pod: Manifest, port: int | str) -> int | None:
-    """Return the number of the pod's port that a Service names by number or by name."""
-    if isinstance(port, int):
-        return port
-    for container in pod["spec"]["containers"]:
-        for exposed in container.get("ports", ()):
-            if exposed.get("name") == port:
-                return int(exposed["containerPort"])
-    return None
 
 
 def _address(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -407,93 +445,31 @@ def _address(spec: Spec, facts: ServerFacts) -> Judgement:
     ping = cluster.commands.kubectl(
         "exec", pod, "-c", "redis", "--", "redis-cli", "-h", host, *port, "ping"
     )
+    do = step("test the address from the server's pod", ping)
     from_other, from_own = cluster.from_another_pod, cluster.from_its_own_pod
     if isinstance(from_other, Unseen):
         reply = (
-            f"; {host} answers its own pod: {from_own.reply}"
+            f". From the server's own pod, {host} answers: {from_own.reply}"
             if isinstance(from_own, PingFromPod)
             else ""
         )
         if from_other != NOT_TRIED:
-            return unknown(from_other.reason + reply, ping)
+            return unknown(from_other.reason + reply, do)
         verify = cluster.commands.sturdis("verify")
-        advice = f"{verify}    without --read-only starts a pod to test it"
+        advice = step("run the checks without --read-only, which starts a test pod", verify)
         return not_applicable(from_other.reason + reply, advice)
     where = f"{host} ({from_other.resolved})" if from_other.resolved else host
     if from_other.reply.startswith(ANSWERS):
         return passed(f"{where} answers another pod: {from_other.reply}")
-    return failed(f"PING from another pod to {where}: {from_other.reply}", ping)
-
-
-def _monitor(spec: Spec, facts: ServerFacts) -> Judgement:
-    cluster = in_cluster(facts)
-    enable = "set monitoring.serviceMonitor: true in the spec, then "
-    enable += cluster.commands.sturdis("apply")
-    if not spec.monitoring.service_monitor:
-        return not_applicable("the spec says serviceMonitor: false", enable)
-    ref = next((candidate for candidate in cluster.live if candidate.kind == SERVICE_MONITOR), None)
-    if ref is None:
-        return not_applicable("the spec has no ServiceMonitor", enable)
-    live = cluster.live[ref]
-    if isinstance(live, NotVisible):
-        do = "install the Prometheus operator, then " + cluster.commands.sturdis("apply")
-        return warned(f"{live.reason}, so Prometheus does not find the exporter", do)
-    monitor = known_object(live, ref, cluster.commands.sturdis("apply"))
-    return _follow_monitor(spec, monitor, ref, cluster)
-
-
-def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
-    """Judge each step from a Prometheus through the monitor and a Service to the pod."""
-    services = known(cluster.services, cluster.commands.kubectl("get", "services"))
-    apply = cluster.commands.sturdis("apply")
-    namespace_selector = monitor["spec"].get("namespaceSelector", {})
-    namespaces = namespace_selector.get("matchNames") or [spec.namespace]
-    if not namespace_selector.get("any") and spec.namespace not in namespaces:
-        evidence = f"{ref} looks only in namespace {', '.join(namespace_selector['matchNames'])}"
-        return failed(evidence, apply)
-    selector = monitor["spec"].get("selector", {})
-    selected = [
-        service
-        for service in services
-        if matches(selector, service["metadata"].get("labels") or {})
-    ]
-    if not selected:
-        labels = describe_selector(selector)
-        return failed(f"{ref} selects no Service: none is labelled {labels}", apply)
-    ports = _monitored_ports(monitor, selected, ref, cluster)
-    if ports.verdict is not Verdict.PASS:
-        return ports
-    selection = judge_selection(monitor, spec.namespace, cluster)
-    return Judgement(selection.verdict, f"{ports.seen}; {selection.seen}", selection.do)
-
-
-def _monitored_ports(
-    monitor: Manifest, services: Sequence[Manifest], ref: Ref, cluster: ClusterFacts
-) -> Judgement:
-    names = [endpoint.get("port", "") for endpoint in monitor["spec"].get("endpoints", ())]
-    for service in services:
-        ports: dict[str, Any] = {
-            port.get("name", ""): port.get("targetPort", port["port"])
-            for port in service["spec"].get("ports", ())
-        }
-        reachable = [
-            name for name in names if _pod_port(cluster.pod, ports.get(name, "")) is not None
-        ]
-        if reachable and selects(service, cluster.pod):
-            monitored = f"{ref} finds port {reachable[0]} of the pod"
-            return passed(f"{monitored} through service {service['metadata']['name']}")
-    shown = ", ".join(service["metadata"]["name"] for service in services)
-    wanted = ", ".join(names) or "(none)"
-    evidence = f"{ref} selects service {shown}, where no port {wanted} leads to the pod"
-    return failed(evidence, cluster.commands.sturdis("apply"))
+    return failed(f"PING from another pod to {where}: {from_other.reply}", do)
 
 
 PLACEMENT = Check(
     "cluster.placement",
-    "no node runs a quorum of the servers and sentinels",
-    "Kubernetes only prefers separate nodes, and never moves pods apart again.",
+    "no single node runs a majority of the servers and sentinels",
+    "Kubernetes only tries to put the pods on separate nodes. It never moves them apart later.",
     _placement,
-    problem="one node runs a quorum of the servers and sentinels",
+    problem="one node runs a majority of the servers and sentinels",
     fail=Severity.SERIOUS,
     warn=Severity.SERIOUS,
 )
@@ -503,34 +479,38 @@ CLUSTER = (
     *POD_CHECKS,
     Check(
         "cluster.claim",
-        "the volume is bound, with the spec's class and size",
-        "The class decides how many copies of the data exist; a full volume stops all writes.",
+        "the volume is bound, with the storage class and size from sturdis.yaml",
+        (
+            "The storage class determines how many copies of the data exist. A full volume "
+            "stops all "
+            "writes."
+        ),
         _claim,
-        problem="the volume claim differs from the spec",
+        problem="the volume claim differs from sturdis.yaml",
         fail=Severity.SERIOUS,
         warn=Severity.MINOR,
     ),
     Check(
         "cluster.service",
-        "the Service leads to the pod",
-        "If the Service selects no pod, no client can connect, however healthy the server is.",
+        "the Service routes to the pod",
+        "If the Service selects no pod, clients cannot connect, even if the server is healthy.",
         _service,
-        problem="the Service does not lead to the pod",
+        problem="the Service does not route to the pod",
         fail=Severity.CRITICAL,
     ),
     Check(
         "cluster.address",
-        "another pod can reach the server at its address for clients",
+        "another pod can reach the server at the address that clients use",
         "DNS, the Service or the pod network can fail while the server is healthy.",
         _address,
-        problem="another pod cannot reach the server at its address for clients",
+        problem="another pod cannot reach the server at the address that clients use",
     ),
     Check(
         "cluster.monitor",
-        "the ServiceMonitor leads Prometheus to the metrics",
-        "A selector or port name that does not match raises no error: alerts just stay silent.",
-        _monitor,
-        problem="Prometheus does not find the metrics",
+        "Prometheus can find the metrics through the ServiceMonitor",
+        "A wrong selector or port name causes no error, but your alerts never fire.",
+        judge_monitor,
+        problem="Prometheus cannot find the metrics",
         fail=Severity.MINOR,
     ),
 )

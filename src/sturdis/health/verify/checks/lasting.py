@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from sturdis.health.verify.checks.advice import show_info, show_setting, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -41,7 +42,6 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     if _is_directory_deleted(facts):
         return _deleted_directory()
-    folder = facts.commands.redis("config", "get", "dir")
     all_neighbours = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
     sharing = rivals(facts)
     for neighbour in sharing:
@@ -49,15 +49,22 @@ def _folder(_spec: Spec, facts: ServerFacts) -> Judgement:
             files = " and ".join(neighbour.files)
             return failed(f"{neighbour.name} writes the same files: {files}", _to_own_folder(facts))
     if sharing:
-        evidence = f"{sharing[0].name} runs there too, and does not say which files it writes"
+        evidence = (
+            f"{sharing[0].name} runs in the same directory, and does not report which files it "
+            "writes"
+        )
         return warned(evidence, _to_own_folder(facts))
     if has_our_file(facts) and not isinstance(facts.machine, Unseen):
-        return passed("it starts in no folder that is in use")
-    known(facts.machine, f"{folder}    names its folder")
+        return passed("the server refuses to start in a data directory that is already in use")
+    known(facts.machine, show_setting(facts, "dir"))
     _require_folder(facts)
     if isinstance(all_neighbours, NotVisible):
-        return not_applicable(all_neighbours.reason, f"as root, {facts.commands.sturdis('verify')}")
-    return passed("no other server writes its files")
+        return not_applicable(all_neighbours.reason, _run_as_root(facts))
+    return passed("no other server writes to the same files")
+
+
+def _run_as_root(facts: ServerFacts) -> str:
+    return step("run the checks as root", facts.commands.sturdis("verify"))
 
 
 def _is_directory_deleted(facts: ServerFacts) -> bool:
@@ -81,10 +88,10 @@ def _deleted_directory() -> Judgement:
 
 def _require_folder(facts: ServerFacts) -> None:
     """Raise `UndecidedError` unless the server has named its data folder."""
-    show = facts.commands.redis("config", "get", "dir")
+    show = show_setting(facts, "dir")
     reason = hidden_settings(facts)
     if reason and not (isinstance(facts.config, Mapping) and "dir" in facts.config):
-        raise UndecidedError(not_applicable(f"its folder is not known: {reason}", show))
+        raise UndecidedError(not_applicable(f"the data directory is unknown: {reason}", show))
     known(facts.config, show)
 
 
@@ -92,13 +99,13 @@ def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
     """Return an unknown result for a pod that may not start as its spec says, else None."""
     if facts.guarded or facts.cluster is None:
         return None
+    do = "redeploy from sturdis.yaml (see cluster.drift for the differences)"
     if metadata.is_plain(spec):
         if objects.runs_rendered_command(facts.cluster.wanted, facts.cluster.pod):
             return None
-        return unknown("the pod's command differs from the spec's", "cluster.drift says how")
+        return unknown("the pod's command does not match sturdis.yaml", do)
     return unknown(
-        "the pod's start script differs from the spec's, or its ConfigMap cannot be read",
-        "cluster.drift says which",
+        "the pod's start script does not match sturdis.yaml, or its ConfigMap cannot be read", do
     )
 
 
@@ -106,25 +113,42 @@ def _to_own_folder(facts: ServerFacts) -> str:
     migrate = facts.commands.sturdis(
         "migrate", "--copy", "--from", facts.address, "--to", "ADDRESS"
     )
-    return (
-        "restart neither, and take no snapshot: that may replace the data of the other. Start a "
-        "new server with `appendonly yes` in a folder of its own; then\n"
-        f"{migrate}    moves all jobs there. When it has confirmed that, end this server by "
-        "SHUTDOWN NOSAVE, which writes no file; then BGREWRITEAOF on the other, whose file holds "
-        "writes of both"
+    return steps(
+        (
+            "do not restart either server or take a snapshot, because that may overwrite the "
+            "other server's data"
+        ),
+        step(
+            (
+                "start a new server with `appendonly yes` and its own data directory, then move "
+                "all jobs there"
+            ),
+            migrate,
+        ),
+        (
+            "once the migration is confirmed, stop this server with SHUTDOWN NOSAVE, which "
+            "writes no files"
+        ),
+        (
+            "then run BGREWRITEAOF on the other server, because its append-only file contains "
+            "writes from both servers"
+        ),
     )
 
 
 def _left_open(facts: ServerFacts, place: str | Unseen) -> Judgement:
-    rewrite = f"{facts.commands.redis('bgrewriteaof')}    before any restart, and until this passes"
+    rewrite = step(
+        "rewrite the append-only file before any restart, and repeat until this check passes",
+        facts.commands.redis("bgrewriteaof"),
+    )
     if isinstance(place, Unseen):
-        return unknown(f"its append-only file could not be read: {place.reason}", rewrite)
+        return unknown(f"the append-only file could not be read: {place.reason}", rewrite)
     return failed(
         f"{place} has no EXEC",
         rewrite,
         problem="do not restart: the append-only file has an unfinished transaction",
-        why="The next start can lose later writes, or run finished jobs again. The server's "
-        "memory is not affected until then.",
+        why="A restart can lose later writes, or run finished jobs again. The data in memory is "
+        "not affected.",
     )
 
 
@@ -134,25 +158,40 @@ def _loaded(spec: Spec, facts: ServerFacts) -> Judgement:
         return _left_open(facts, facts.cluster.open_transaction)
     if facts.cluster is not None and metadata.is_plain(spec):
         return not_applicable(
-            "with profile: plain, nothing looks for a snapshot before a start",
-            "profile: full in the spec refuses to start empty beside a snapshot",
+            (
+                "with `profile: plain`, nothing checks for an existing snapshot before the server "
+                "starts"
+            ),
+            (
+                "set `profile: full` in sturdis.yaml, which stops the server from starting empty "
+                "when a snapshot exists"
+            ),
         )
     if has_our_file(facts):
-        guarded = passed("the guard refuses to start it without them")
+        guarded = passed("the startup AOF check stops the server from starting without its data")
         return _started_otherwise(spec, facts) or guarded
-    folder = facts.commands.redis("config", "get", "dir")
-    machine = known(facts.machine, f"{folder}    names its folder")
+    machine = known(facts.machine, show_setting(facts, "dir"))
     _require_folder(facts)
-    old_snapshot = known(machine.old_snapshot, f"as root, {facts.commands.sturdis('verify')}")
+    old_snapshot = known(machine.old_snapshot, _run_as_root(facts))
     if old_snapshot is None or not old_snapshot.is_left_out:
-        return passed("its append-only file did not begin empty beside a snapshot")
+        return passed("the server did not skip an existing snapshot at startup")
     return failed(
-        f"its append-only file began empty beside {old_snapshot.path}, which has keys and was not "
-        "loaded",
-        f"{old_snapshot.keep}    at once: the next snapshot replaces it\n"
-        "to get its keys back: stop the server, move its append-only file to another folder, put "
-        "the copy back in the place of the snapshot, and start with `appendonly no`; what was "
-        "written since is only in that folder then",
+        (
+            "the server started with an empty append-only file, and did not load the keys in "
+            f"{old_snapshot.path}"
+        ),
+        steps(
+            step(
+                "back up the snapshot now, because the next snapshot overwrites it",
+                old_snapshot.keep,
+            ),
+            (
+                "to recover its keys, stop the server and move the append-only file to another "
+                "directory. Everything written since the server started will then exist only in "
+                "that directory"
+            ),
+            "copy the backup over the snapshot, and start the server with `appendonly no`",
+        ),
     )
 
 
@@ -161,35 +200,44 @@ def _append_only(spec: Spec, facts: ServerFacts) -> Judgement:
     if judgement := _judge_by_startup(spec, facts):
         return _judge_hidden_changes(facts) or judgement
     if is_on_since_start(facts):
-        return passed("it has been on since the server started")
+        return passed("the append-only file has been on since the server started")
     inspect, verify = facts.commands.redis("info", "persistence"), facts.commands.sturdis("verify")
     if not facts.changes.counted:
-        return not_applicable("its statistics were reset; settings.lasting says more", inspect)
+        return not_applicable(
+            "the server's statistics were reset (see settings.lasting)",
+            show_info(facts, "persistence"),
+        )
     if not is_file_complete(facts):
         return warned(
-            "its first rewrite is not complete",
-            f"{inspect}    shows aof_rewrite_in_progress:0 when it is; then {verify}",
+            "the first rewrite of the append-only file has not finished",
+            steps(
+                step("wait until this shows aof_rewrite_in_progress:0", inspect),
+                step("then run the checks again", verify),
+            ),
         )
     if "appendonly" not in _unsaved(facts):
         file = info(facts, "config_file")
-        return passed(f"{file} has `appendonly yes`, unless its start command says otherwise")
+        return passed(f"{file} has `appendonly yes`, although the start command could override it")
     were = "were" if facts.changes.is_certain else "may have been"
     return warned(
-        f"settings {were} changed since the server started, and may not be in its configuration",
+        (
+            f"settings {were} changed since the server started, and the changes may not be in its "
+            "configuration"
+        ),
         _advice_to_persist(facts),
     )
 
 
 def _judge_hidden_changes(facts: ServerFacts) -> Judgement | None:
     """Warn if a server that hides its settings has run CONFIG SET; otherwise return None."""
-    fields = known(facts.info, facts.commands.redis("info", "server"))
+    fields = known(facts.info, show_info(facts, "server"))
     file, changes = fields.get("config_file"), facts.changes
     reason = hidden_settings(facts)
     is_changed = changes.made and changes.is_certain and not changes.is_role_only
     if reason and file and changes.counted and is_changed:
         return warned(
-            f"settings were changed since the server started; {reason}",
-            f"before the next restart, see that {file} has `appendonly yes`",
+            f"settings were changed since the server started, and cannot be read: {reason}",
+            f"before the next restart, make sure that {file} has `appendonly yes`",
         )
     return None
 
@@ -198,21 +246,30 @@ def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     if judgement := _judge_by_startup(spec, facts):
         return judgement
-    inspect = facts.commands.redis("info", "commandstats")
+    inspect = show_info(facts, "commandstats")
     if "maxmemory-policy" not in _protective_settings(facts):
-        return not_applicable("memory.policy comes first", inspect)
+        return not_applicable(
+            "the eviction policy must be fixed first (see memory.policy)", inspect
+        )
     if info(facts, "aof_enabled") == "1" and _append_only(spec, facts).verdict is Verdict.WARN:
-        return not_applicable("persistence.lasting says how to keep them", inspect)
+        return not_applicable("persistence.lasting already reports the changed settings", inspect)
     if not facts.changes.is_certain:
         return not_applicable(
-            "before Redis 7.0, statistics do not tell CONFIG SET from GET", inspect
+            "before Redis 7.0, the statistics do not distinguish CONFIG SET from CONFIG GET",
+            inspect,
         )
-    changed = "some were changed" if facts.changes.counted else "some may have been changed"
+    changed = (
+        "settings were changed at runtime"
+        if facts.changes.counted
+        else "settings may have been changed at runtime"
+    )
     if facts.changes.counted and facts.changes.is_role_only:
-        changed = "its role was changed, as in a failover"
+        changed = "the server's role was changed, for example by a failover"
     return warned(
-        f"{changed}, and only a restart shows what lasts: options of the command that "
-        "starts the server override its file",
+        (
+            f"{changed}. Sturdis cannot tell which settings will survive a restart, because "
+            "command-line options override the configuration file"
+        ),
         _advice_to_persist(facts),
     )
 
@@ -220,8 +277,11 @@ def _settings(spec: Spec, facts: ServerFacts) -> Judgement:
 def _advice_to_persist(facts: ServerFacts) -> str:
     """Return advice on persisting the settings, and on a snapshot in case that fails."""
     unsaved = _unsaved(facts)
-    keep = f"{how_to_keep(facts, unsaved)}\n" if unsaved else ""
-    return f"{keep}{_advice_to_snapshot(facts)}; after it, {facts.commands.sturdis('verify')}"
+    return steps(
+        how_to_keep(facts, unsaved) if unsaved else "",
+        _advice_to_snapshot(facts),
+        step("after the restart, run the checks again", facts.commands.sturdis("verify")),
+    )
 
 
 def _advice_to_snapshot(facts: ServerFacts) -> str:
@@ -229,18 +289,27 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
 
     BGSAVE overwrites the existing RDB, which may hold other data, so that is copied first.
     """
-    keeps = "just before the next restart keeps the data even if the append-only file is off then"
+    purpose = (
+        "take a snapshot just before the next restart, so that the data survives even if the "
+        "append-only file is then off"
+    )
     command = facts.commands.redis("bgsave")
     if shares_files(facts):
-        return "take no snapshot before the next restart: persistence.folder comes first"
+        return (
+            "do not take a snapshot or restart until this server has its own data directory (see "
+            "persistence.folder)"
+        )
     if not isinstance(facts.info, Unseen) and wrote_snapshot(facts.info):
-        return f"{command}    {keeps}"
+        return step(purpose, command)
     old = facts.machine.old_snapshot if isinstance(facts.machine, Machine) else NotVisible("")
     if isinstance(old, NotVisible):
-        return f"a snapshot {keeps}; but see first that none with other data is in its folder"
+        return (
+            f"{purpose}. First check that the data directory has no snapshot with other data, "
+            "which would be overwritten"
+        )
     if old is not None:
         command = f"{old.keep} && {command}"
-    return f"{command}    {keeps}"
+    return step(purpose, command)
 
 
 def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
@@ -248,19 +317,21 @@ def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
 
     Return None if settings may have been changed at run time.
     """
-    inspect = facts.commands.redis("info", "commandstats")
+    inspect = show_info(facts, "commandstats")
     known(facts.info, inspect)
     if reason := hidden_settings(facts):
-        return not_applicable(f"its start cannot be seen: {reason}", inspect)
+        return not_applicable(f"the startup settings are not visible: {reason}", inspect)
     if is_dragonfly(facts):
-        return not_applicable("Dragonfly does not count changes", inspect)
+        return not_applicable("Dragonfly does not report whether settings were changed", inspect)
     if has_our_file(facts):
-        as_specified = passed("the server starts with the settings of its spec")
+        as_specified = passed("the server starts with the settings from sturdis.yaml")
         return _started_otherwise(spec, facts) or as_specified
     if facts.changes.counted and not facts.changes.made:
-        return passed("none was changed since the server started")
+        return passed("no setting was changed since the server started")
     if _is_rendered(facts):
-        return passed("Sturdis deployed it, so it starts with the settings of its spec")
+        return passed(
+            "Sturdis deployed the server, so it starts with the settings from sturdis.yaml"
+        )
     return None
 
 
@@ -291,7 +362,7 @@ def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
 
 def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
     """Return the current settings whose loss at a restart could cost jobs."""
-    config = known(facts.config, facts.commands.redis("config", "get", "*"))
+    config = known(facts.config, show_setting(facts, "*"))
     values = {
         name: config.get(name) for name in ("appendonly", "dir", "maxmemory", "maxmemory-policy")
     }
@@ -310,26 +381,36 @@ def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
 LASTING = (
     Check(
         "persistence.folder",
-        "no other server writes the files in its folder",
-        "Each replaces the other's, and at the next start one of them loads the wrong data.",
+        "the data directory exists, and no other server writes to the same files",
+        (
+            "The servers overwrite each other's files, so one of them will load the wrong data at "
+            "its next start."
+        ),
         _folder,
-        problem="two servers write the same files",
+        problem="two servers write to the same files",
         fail=Severity.CRITICAL,
         warn=Severity.SERIOUS,
         settings=("dir", *FILE_NAMES),
     ),
     Check(
         "persistence.loaded",
-        "the server loaded the data in its folder",
-        "With `appendonly yes` it loads no snapshot: it starts empty, and looks well.",
+        "the server loaded its existing data at startup",
+        (
+            "With `appendonly yes`, Redis ignores the snapshot. If there is no append-only file "
+            "yet, "
+            "it starts empty and reports no error."
+        ),
         _loaded,
-        problem="the server started without the keys of a snapshot",
+        problem="the server started without loading its snapshot",
         fail=Severity.CRITICAL,
     ),
     Check(
         "persistence.lasting",
         "the append-only file stays on after a restart",
-        "CONFIG SET ends with the process: the next one may start without the file, and empty.",
+        (
+            "Changes made with CONFIG SET are lost at a restart. The server may then start empty, "
+            "without the append-only file."
+        ),
         _append_only,
         problem="the append-only file is on, but may be off after a restart",
         fail=Severity.SERIOUS,
@@ -338,10 +419,14 @@ LASTING = (
     ),
     Check(
         "settings.lasting",
-        "the settings are those that the server started with",
-        "What was changed since may change back, such as to a policy that evicts jobs.",
+        "the settings have not changed since the server started",
+        (
+            "Settings that were changed at runtime may revert at a restart, for example to a "
+            "policy "
+            "that evicts jobs."
+        ),
         _settings,
-        problem="a restart may bring other settings",
+        problem="settings may revert at the next restart",
         settings=("dir", "enable-protected-configs"),
     ),
 )

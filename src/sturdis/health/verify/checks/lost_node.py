@@ -3,6 +3,7 @@
 import json
 
 from sturdis.access.kubernetes import longhorn
+from sturdis.health.verify.checks.advice import redeploy, step
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -17,28 +18,34 @@ from sturdis.model.manifests import SERVICE, Manifest, Ref, selects
 from sturdis.model.render import metadata, network, workload
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
+from sturdis.text.units import capitalized
 
-BY_HAND = "docs/failures.md#node-failure says how to move the pod by hand"
+BY_HAND = "if a node fails, move the pod manually (see docs/failures.md#node-failure)"
 
 
 def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
     cluster = in_cluster(facts)
     seconds, limit = _eviction_seconds(cluster.pod), spec.pod.lost_node_seconds or 0
-    evicted = f"the pod is evicted from a lost node after {seconds}s"
+    evicted = f"the pod is evicted from an unreachable node after {seconds}s"
     if seconds is None or seconds > limit:
-        live = "the pod is never evicted from a lost node" if seconds is None else evicted
-        return failed(f"{live}; the spec says {limit}s", cluster.commands.sturdis("apply"))
+        live = "the pod is never evicted from an unreachable node" if seconds is None else evicted
+        return failed(f"{live}, but sturdis.yaml specifies {limit}s", redeploy(cluster))
     if reason := _why_not_longhorn(cluster):
-        return unknown(f"{evicted}; whether anything moves it then is not known: {reason}", BY_HAND)
+        return unknown(
+            f"{evicted}. Sturdis cannot tell whether it then moves to another node: {reason}",
+            BY_HAND,
+        )
     show = cluster.commands.kubectl(
         "get", longhorn.RESOURCE, longhorn.POLICY, namespace=longhorn.NAMESPACE
     )
-    setting = known(cluster.node_down_policy, f"{show}    should show {longhorn.STATEFUL_SETS}")
+    setting = known(
+        cluster.node_down_policy, step(f"check that the policy is {longhorn.STATEFUL_SETS}", show)
+    )
     policy = setting.get("value") or longhorn.NOTHING
     evidence = f"Longhorn's {longhorn.POLICY} is {policy}"
     if policy in (longhorn.STATEFUL_SETS, longhorn.BOTH):
-        notes = (f"{evicted}, and {evidence}", _client_notice(spec, cluster))
-        return passed("; ".join(filter(None, notes)))
+        notes = (f"{evicted}, and {evidence}", capitalized(_client_notice(spec, cluster)))
+        return passed(". ".join(filter(None, notes)))
     # Keep the policy's effect on Deployments: other workloads may rely on it.
     wanted = longhorn.BOTH if policy == longhorn.DEPLOYMENTS else longhorn.STATEFUL_SETS
     patch = cluster.commands.kubectl(
@@ -46,9 +53,15 @@ def _lost_node(spec: Spec, facts: ServerFacts) -> Judgement:
         "--patch", json.dumps({"value": wanted}), namespace=setting["metadata"]["namespace"],
     )  # fmt: skip
     return failed(
-        f"{evicted}, but stays there: {evidence}",
-        f"{patch}    holds for the whole cluster: Longhorn then moves every StatefulSet's pod "
-        "that has one of its volumes, also off a node that is only cut off and still writes",
+        f"{evicted}, but is not moved, because {evidence}",
+        step(
+            (
+                "change the policy. This affects the whole cluster: Longhorn then moves every "
+                "StatefulSet pod with a Longhorn volume, even from a node that is only "
+                "disconnected and is still writing"
+            ),
+            patch,
+        ),
     )
 
 
@@ -67,7 +80,7 @@ def _client_notice(spec: Spec, cluster: ClusterFacts) -> str:
     """Return what clients need to notice a lost node; empty if the proxies do that."""
     service = cluster.live.get(Ref(SERVICE, spec.name, spec.namespace))
     if metadata.has_proxy(spec) and isinstance(service, dict) and selects(service, cluster.pod):
-        return "clients need socketTimeout until the Service leads to the proxy"
+        return "clients need socketTimeout until the Service routes to the proxy"
     return network.lost_node_notice(spec)
 
 
@@ -76,19 +89,22 @@ def _why_not_longhorn(cluster: ClusterFacts) -> str:
     if isinstance(cluster.node_down_policy, NotVisible):
         return cluster.node_down_policy.reason
     if not isinstance(cluster.claim, dict):
-        return "its claim was not seen"
+        return "its PersistentVolumeClaim could not be read"
     provisioner = longhorn.provisioner(cluster.claim)
     if provisioner == longhorn.DRIVER:
         return ""
-    return f"its volume is from {provisioner or 'no provisioner'}, not from {longhorn.DRIVER}"
+    return f"the volume's provisioner is {provisioner or 'unknown'}, not {longhorn.DRIVER}"
 
 
 LOST_NODE = Check(
     "cluster.lost_node",
-    "the pod leaves a lost node by itself",
-    "Kubernetes never replaces a StatefulSet's pod on a silent node: jobs wait for a person.",
+    "the pod automatically moves off a failed node",
+    (
+        "Kubernetes never replaces a StatefulSet's pod on an unreachable node, so jobs wait until "
+        "someone intervenes."
+    ),
     _lost_node,
-    problem="the pod would stay on a lost node",
+    problem="the pod would stay on a failed node",
     fail=Severity.SERIOUS,
 )
 """The check that applies only in a cluster, with `pod.lostNodeSeconds`."""

@@ -1,9 +1,11 @@
 """Adapts checks and advice to managed services, and checks their storage quota."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
 
 from msgspec.structs import replace
 
+from sturdis.health.verify.checks.advice import show_info, try_without_password
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -25,7 +27,8 @@ from sturdis.model.precautions import may_empty
 from sturdis.model.providers import Provider
 from sturdis.model.report import Finding, Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import human_bytes
+from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.text.units import counted, human_bytes
 
 OF_THE_MACHINE = frozenset(
     {
@@ -57,25 +60,29 @@ def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
     if provider is None or provider.is_container:
         return row.judge(spec, facts)
     if row.id in OF_THE_MACHINE:
-        return _left_to(provider, f"this is up to {provider.name}")
+        return _left_to(provider, f"{provider.name} manages this")
     if row.id in OF_THE_FILE and provider.persistence != "file":
         return _left_to(provider, f"{provider.name} has no append-only file")
     override = _PROVIDER_JUDGES.get(row.id)
     judgement = (override and override(provider, facts)) or row.judge(spec, facts)
     if row.id in OF_THE_FILE and judgement.verdict in (Verdict.FAIL, Verdict.WARN):
-        return replace(judgement, do=f"ask the support of {provider.name}: the disk is theirs")
+        return replace(
+            judgement, do=f"contact {provider.name} support, because the provider manages the disk"
+        )
     return judgement
 
 
 def _left_to(provider: Provider, reason: str) -> Judgement:
-    return not_applicable(reason, f"see the documentation of {provider.name}")
+    return not_applicable(reason, f"see the {provider.name} documentation")
 
 
 def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
     require_queues(facts)
     no_aof = f"{provider.name} has no append-only file"
     if provider.persistence == "built in":
-        return _left_to(provider, f"{no_aof}; by its documentation, {provider.durability}")
+        return _left_to(
+            provider, f"{no_aof}. According to its documentation, {provider.durability}"
+        )
     if provider.persistence == "file":
         if info(facts, "aof_enabled") == "1":
             return passed("appendonly yes")
@@ -86,14 +93,15 @@ def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
             f"{no_aof}, and no replica is connected",
             provider.more_durable,
             problem="one node has the only copy of the jobs",
-            why="If it fails or is replaced, every job since its last snapshot is lost, or all.",
+            why="If that node fails or is replaced, you lose every job since the last snapshot, "
+            "or all jobs if there is no snapshot.",
         )
-    evidence = (
-        f"{no_aof}; {replicas} {'replica has' if replicas == 1 else 'replicas have'} the data too"
-    )
+    evidence = f"{no_aof}. The data is copied to {counted(replicas, 'replica')}"
     if provider.persistence == "file":
         return warned(evidence, provider.more_durable)
-    return not_applicable(evidence, "a failover can lose the last writes; keep backups as well")
+    return not_applicable(
+        evidence, "keep backups too, because a failover can lose the most recent writes"
+    )
 
 
 def _release(provider: Provider, facts: ServerFacts) -> Judgement:
@@ -101,41 +109,44 @@ def _release(provider: Provider, facts: ServerFacts) -> Judgement:
 
     For example, Redis 7.1.0 exists only on ElastiCache.
     """
-    product, _version = servers.told(known(facts.info, facts.commands.redis("info", "server")))
+    product, _version = servers.told(known(facts.info, show_info(facts, "server")))
     version = info(facts, f"{product}_version")
     release = servers.release_of(product, version)
     if release is not None and release.version < OLDEST_FOR_BULLMQ:
         newer = may_empty(f"choose a newer engine version at {provider.name}")
         return warned(f"{release} is older than BullMQ recommends", newer)
     return not_applicable(
-        f"{provider.name} reports {product} {version}, and patches its servers itself",
+        f"{provider.name} reports {product} {version}, and applies its own patches",
         f"apply the updates that {provider.name} offers",
     )
 
 
 def _defects(provider: Provider, _facts: ServerFacts) -> Judgement:
-    return _left_to(provider, f"the patches of {provider.name} cannot be seen")
+    return _left_to(provider, f"Sturdis cannot see which patches {provider.name} has applied")
 
 
 def _limit(provider: Provider, facts: ServerFacts) -> Judgement | None:
-    fields = known(facts.info, facts.commands.redis("info", "memory"))
+    fields = known(facts.info, show_info(facts, "memory"))
     if STORAGE_LIMIT in fields or not replies.number(fields, "maxmemory"):
-        return _left_to(provider, f"the plan at {provider.name} sets the limit")
+        return _left_to(provider, f"your {provider.name} plan sets the limit")
     return None
 
 
 def _used(provider: Provider, facts: ServerFacts) -> Judgement | None:
     if has_quota(facts):
-        return _left_to(provider, "the check quota judges the storage")
+        return _left_to(provider, "storage use is covered by the quota check")
     return None
 
 
 def _access(provider: Provider, facts: ServerFacts) -> Judgement | None:
-    if known(facts.password_required, facts.commands.redis("ping")):
+    if known(facts.password_required, try_without_password(facts)):
         return None
     return warned(
         "no password is required",
-        f"turn on authentication at {provider.name}, unless only your own network reaches it",
+        (
+            f"turn on authentication at {provider.name}, unless the server is only reachable from "
+            "your private network"
+        ),
     )
 
 
@@ -151,23 +162,39 @@ _PROVIDER_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | Non
 
 
 def offered(do: str, facts: ServerFacts) -> str:
-    """Return advice without the lines that send a command which the provider refuses."""
+    """Return advice without the steps that send a command which the provider refuses."""
     provider = facts.provider
     if provider is None:
         return do
     lines, refused = do.splitlines(), []
     for command in provider.refuses:
-        command_line = facts.commands.redis(*command.split())
-        if any(command_line in line for line in lines):
+        allowed = _without(lines, facts.commands.redis(*command.split()))
+        if allowed != lines:
             is_partial = command == "config" and provider.shows_some_settings
             refused.append("CONFIG for most settings" if is_partial else command.upper())
-            lines = [line for line in lines if command_line not in line]
-    if refused:
-        lines.append(
-            f"{provider.name} refuses {' and '.join(refused)}: see its console and metrics, or ask "
-            f"its support. Settings are changed {provider.settings}"
-        )
+            lines = allowed
+    if not refused:
+        return do
+    if lines and lines[0][1:2].islower() and do[:1].islower():  # a later step may now be first
+        lines[0] = lines[0][0].lower() + lines[0][1:]
+    lines.append(
+        f"{provider.name} does not allow {' or '.join(refused)}. Check its console and metrics, "
+        f"or contact its support. You can change settings {provider.settings}"
+    )
     return "\n".join(lines)
+
+
+def _without(lines: Sequence[str], command: str) -> list[str]:
+    """Drop the lines that run a command, and each introduction that has no command left."""
+    kept: list[str] = []
+    for line, following in pairwise((*lines, "")):
+        if command not in line:
+            kept.append(line)
+            continue
+        is_last = line.startswith(COMMAND_INDENT) and not following.startswith(COMMAND_INDENT)
+        if is_last and kept and not kept[-1].startswith(COMMAND_INDENT):
+            kept.pop()
+    return kept
 
 
 def has_quota(facts: ServerFacts) -> bool:
@@ -178,7 +205,7 @@ def has_quota(facts: ServerFacts) -> bool:
 def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
     stored, limit = number(facts, STORED), number(facts, STORAGE_LIMIT)
     share = percent(stored, limit)
-    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} are stored: {share:.0f}%"
+    evidence = f"{human_bytes(stored)} of {human_bytes(limit)} stored ({share:.0f}%)"
     if stored >= limit:
         return failed(evidence, free_storage(facts.commands))
     if share > USED_WARN:
@@ -190,7 +217,10 @@ def _storage(_spec: Spec, facts: ServerFacts) -> Judgement:
 QUOTA = Check(
     "quota",
     "the plan's quota is not used up",
-    "Beyond it the provider refuses commands, and no job is added or processed.",
+    (
+        "Once the quota is used up, the provider rejects commands, so jobs cannot be added or "
+        "processed."
+    ),
     _storage,
     problem="the plan's quota is used up",
     fail=Severity.CRITICAL,

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from sturdis.health.verify.checks.advice import step, steps
 from sturdis.health.verify.checks.check import (
     NO_QUEUE,
     Check,
@@ -36,7 +37,7 @@ from sturdis.model import spec as specs
 from sturdis.model.facts import Machine, ServerFacts
 from sturdis.model.report import Severity, Verdict
 from sturdis.model.spec import Spec
-from sturdis.text.units import human_bytes
+from sturdis.text.units import capitalized, human_bytes
 
 LARGEST_SHARE = 75
 """Percentage of the container's or host's memory above which a rewrite may run out of it.
@@ -61,8 +62,8 @@ ALWAYS_OVERCOMMIT, NEVER_OVERCOMMIT = "1", "2"
 
 
 LEAVE_CACHE = (
-    "leave it so if this is a cache: with noeviction it would refuse writes as soon as it is full. "
-    "Give BullMQ a server of its own"
+    "if this server is a cache, keep the policy and give BullMQ its own server. With noeviction, "
+    "a cache rejects writes as soon as it is full"
 )
 
 
@@ -71,7 +72,7 @@ def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
         facts, "maxmemory-policy", "noeviction", accept=lambda value: value == "noeviction"
     )
     if judgement.verdict is Verdict.FAIL and is_cache(facts):
-        return failed(f"{judgement.seen}; {NO_QUEUE}", LEAVE_CACHE)
+        return failed(f"{judgement.seen}. {capitalized(NO_QUEUE)}", LEAVE_CACHE)
     if judgement.verdict is not Verdict.FAIL:
         return judgement
     return failed(judgement.seen, stop_evictions(spec, facts))
@@ -91,17 +92,25 @@ def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
     spares_jobs = info.get("maxmemory_policy", "").startswith("volatile-")
     has_room = higher > limit and percent(bytes_in_use(facts), higher) <= USED_WARN
     if has_room and not spares_jobs:
-        return (
-            f"{change(facts, {'maxmemory': str(higher)} | policy)}\n"
-            "nothing removes cached keys then, and they fill this limit, too: give them a server "
-            "of their own soon"
+        return steps(
+            change(facts, {"maxmemory": str(higher)} | policy),
+            (
+                "move any cached keys to a separate server soon. Without eviction, they will "
+                "fill the higher limit too"
+            ),
         )
-    verify = facts.commands.sturdis("verify")
-    grow = more_room(facts, restarting(facts, "give it more memory and raise maxmemory"))
-    return (
-        f"make room first: {human_bytes(used)} of {human_bytes(limit)} are in use, and a full "
-        f"server that may not evict refuses writes. {grow[0].upper()}{grow[1:]}, or "
-        f"move the cache to a server of its own; then {verify}    says how to change the policy"
+    grow = more_room(facts, restarting(facts, "give the server more memory and raise maxmemory"))
+    return steps(
+        (
+            f"make room before you change the policy. {human_bytes(used)} of "
+            f"{human_bytes(limit)} is in use, and a full server rejects writes if it cannot "
+            "evict keys"
+        ),
+        f"either move the cache to a separate server, or {grow}",
+        step(
+            "then run the checks again to see how to change the policy",
+            facts.commands.sturdis("verify"),
+        ),
     )
 
 
@@ -128,17 +137,23 @@ def _used(_spec: Spec, facts: ServerFacts) -> Judgement:
         share, evidence = _share_of(used, limit)
     if share <= USED_WARN:
         return passed(evidence)
-    do = facts.commands.sturdis("doctor")
-    do += "    shows what uses it, and how to free some; or "
-    higher = f"raise {'memory.limit in the spec' if facts.has_spec else 'maxmemory'}"
+    doctor = facts.commands.sturdis("doctor")
+    higher = f"raise {_limit_name(facts)}"
     is_set_live = not (facts.has_spec or hidden_settings(facts))
-    do += more_room(facts, higher if is_set_live else restarting(facts, higher))
+    do = steps(
+        step("find out what uses the memory, and how to free some", doctor),
+        f"or {more_room(facts, higher if is_set_live else restarting(facts, higher))}",
+    )
     return failed(evidence, do) if share > USED_FAIL else warned(evidence, do)
+
+
+def _limit_name(facts: ServerFacts) -> str:
+    return "memory.limit in sturdis.yaml" if facts.has_spec else "maxmemory"
 
 
 def _share_of(used: int, limit: int) -> tuple[float, str]:
     share = percent(used, limit)
-    return share, f"{human_bytes(used)} of {human_bytes(limit)}: {share:.0f}%"
+    return share, f"{human_bytes(used)} of {human_bytes(limit)} used ({share:.0f}%)"
 
 
 def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
@@ -152,9 +167,9 @@ def _used_by_dragonfly(facts: ServerFacts, limit: int) -> tuple[float, str]:
         resident, of_limit = _share_of(number(facts, "used_memory_rss"), int(limit * ratio))
         if resident > max(share, USED_WARN):
             share = resident
-            evidence += f"; resident {of_limit} ({RESIDENT_RATIO} {ratio:g})"
+            evidence += f". Resident memory: {of_limit}, with {RESIDENT_RATIO} {ratio:g}"
     if refused := replies.number(known(facts.info, ""), "oom_rejections"):
-        evidence += f"; writes refused since its start: {refused}"
+        evidence += f". Writes rejected since the server started: {refused}"
     return share, evidence
 
 
@@ -165,22 +180,30 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
     peak = max(maxmemory, number(facts, "used_memory_rss"))
     share = percent(peak, limit)
     evidence = (
-        f"maxmemory {human_bytes(maxmemory)}, resident "
-        f"{human_bytes(number(facts, 'used_memory_rss'))}, limit {human_bytes(limit)} "
-        f"({limited_by}): {share:.0f}%"
+        f"maxmemory is {human_bytes(maxmemory)} and resident memory is "
+        f"{human_bytes(number(facts, 'used_memory_rss'))}. The larger value is {share:.0f}% of "
+        f"the {human_bytes(limit)} available ({limited_by})"
     )
     if share <= LARGEST_SHARE:
         # INFO shows the host's memory, not the container's limit: enough to fail, not to pass.
         known(
-            facts.machine, f"compare {human_bytes(peak)} with the limit of the server's container"
+            facts.machine,
+            (
+                "check that the memory limit of the server's container is well above "
+                f"{human_bytes(peak)}"
+            ),
         )
         return passed(evidence)
     wanted = limit * specs.MAXMEMORY_PERCENT // 100
     do = limit_memory(facts, wanted if facts.has_spec else round_limit(wanted))
     if maxmemory <= wanted:
-        do = facts.commands.redis("memory", "purge")
-        do += "; if that frees too little, it holds more memory than its data: "
-        do += safe_restart(facts)
+        do = steps(
+            step(
+                "the server holds more memory than its data needs. Release it",
+                facts.commands.redis("memory", "purge"),
+            ),
+            f"if that does not free enough, {safe_restart(facts)}",
+        )
     return failed(evidence, do) if peak > limit else warned(evidence, do)
 
 
@@ -188,8 +211,8 @@ def raise_limit(spec: Spec, facts: ServerFacts) -> str:
     """Return advice to raise maxmemory as far as leaves room for a rewrite."""
     higher = _highest_limit(spec, facts)
     if higher <= number(facts, "maxmemory") or percent(bytes_in_use(facts), higher) > USED_FAIL:
-        what = "memory.limit in the spec" if facts.has_spec else "maxmemory"
-        return more_room(facts, restarting(facts, f"give the server more memory, and raise {what}"))
+        grow = f"give the server more memory, and raise {_limit_name(facts)}"
+        return more_room(facts, restarting(facts, grow))
     return change(facts, {"maxmemory": str(higher)})
 
 
@@ -207,45 +230,54 @@ def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
 
 def _limit(facts: ServerFacts) -> tuple[int, str]:
     if isinstance(facts.machine, Machine):
-        return known(facts.machine.memory_limit, "cat /proc/meminfo"), facts.machine.limited_by
+        show = step("check the memory on the server's machine", "cat /proc/meminfo")
+        return known(facts.machine.memory_limit, show), facts.machine.limited_by
     host_memory = number(facts, "total_system_memory")
-    return host_memory, "all memory of the machine; a container's limit is not visible from here"
+    return (
+        host_memory,
+        "the host's total memory, because container limits are not visible from here",
+    )
 
 
 def _overcommit(_spec: Spec, facts: ServerFacts) -> Judgement:
     require_forks(facts)
-    show = "sysctl vm.overcommit_memory, on the server's machine"
+    show = step("check the setting on the server's machine", "sysctl vm.overcommit_memory")
     machine = known(facts.machine, show)
     mode = known(machine.overcommit, show)
     if mode == ALWAYS_OVERCOMMIT:
-        return passed("vm.overcommit_memory 1: a fork is never refused")
+        return passed("vm.overcommit_memory 1, so the kernel never refuses a fork")
     available = known(machine.commit_room if mode == NEVER_OVERCOMMIT else machine.available, show)
     resident = number(facts, "used_memory_rss")
     peak = max(resident, number(facts, "maxmemory"))
     need = 2 * peak - resident  # growth up to maxmemory, plus a fork of that size
-    evidence = f"vm.overcommit_memory {mode}; a fork at maxmemory needs {human_bytes(need)}, "
-    evidence += f"{human_bytes(available)} is available"
+    evidence = f"vm.overcommit_memory {mode}. A fork at maxmemory needs {human_bytes(need)}, "
+    evidence += f"and {human_bytes(available)} is available"
     if need <= available:
         return passed(evidence)
-    return warned(evidence, "sysctl -w vm.overcommit_memory=1")
+    allow = "sysctl -w vm.overcommit_memory=1"
+    return warned(evidence, step("allow memory overcommit on the server's machine", allow))
 
 
 def _huge_pages(_spec: Spec, facts: ServerFacts) -> Judgement:
     path = "/sys/kernel/mm/transparent_hugepage/enabled"
-    show = f"cat {path}, on the server's machine"
+    show = step("check the setting on the server's machine", f"cat {path}")
     pages = known(known(facts.machine, show).huge_pages, show)
     if pages != "always":
         return passed(f"transparent huge pages: {pages}")
     if setting(facts, "disable-thp") == "yes":
-        return passed("transparent huge pages: always, but the server disables them for itself")
-    return warned("transparent huge pages: always", f"echo madvise > {path}")
+        return passed("transparent huge pages: always, but the server opts out with disable-thp")
+    do = step("change the setting on the server's machine, as root", f"echo madvise > {path}")
+    return warned("transparent huge pages: always", do)
 
 
 MEMORY = (
     Check(
         "memory.policy",
-        "at the memory limit, writes are refused and nothing is evicted",
-        "Any other policy may silently delete BullMQ's keys, jobs and locks alike.",
+        "keys are never evicted when memory is full",
+        (
+            "Any policy except noeviction can silently delete BullMQ's keys, including jobs and "
+            "locks."
+        ),
         _policy,
         problem="keys may be evicted",
         fail=Severity.SERIOUS,
@@ -253,7 +285,7 @@ MEMORY = (
     Check(
         "memory.maxmemory",
         "a memory limit is set",
-        "Without one the server grows until the kernel kills it.",
+        "Without a limit, the server can grow until the kernel kills it.",
         _maxmemory,
         problem="no memory limit is set",
         fail=Severity.SERIOUS,
@@ -261,7 +293,11 @@ MEMORY = (
     Check(
         "memory.used",
         "memory use is well below the limit",
-        "At the limit every new job is rejected, and starting workers loop on errors.",
+        (
+            "At the limit, the server rejects every new job, and workers that start up get "
+            "stuck in "
+            "an error loop."
+        ),
         _used,
         problem="memory is full or nearly full",
         fail=Severity.CRITICAL,
@@ -270,25 +306,34 @@ MEMORY = (
     ),
     Check(
         "memory.room",
-        "a rewrite has room in memory beside the data",
-        "A rewrite copies each page that is written meanwhile; without room, the server is killed.",
+        "there is enough spare memory for an AOF rewrite",
+        (
+            "During a rewrite, every memory page that changes is copied. If memory runs out, the "
+            "kernel kills the server."
+        ),
         _room,
-        problem="a rewrite may run out of memory",
+        problem="an AOF rewrite may run out of memory",
         fail=Severity.SERIOUS,
     ),
     Check(
         "memory.overcommit",
-        "the kernel allows a full server to fork",
-        "Without a fork there is no rewrite, and the append-only file keeps growing.",
+        "the kernel allows the server to fork when its memory is full",
+        (
+            "If the server cannot fork, it cannot rewrite the append-only file, and the file keeps "
+            "growing."
+        ),
         _overcommit,
-        problem="the kernel may refuse a rewrite",
+        problem="the kernel may refuse the fork for an AOF rewrite",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
     ),
     Check(
         "memory.hugepages",
-        "the server uses no transparent huge pages",
-        "With them, a rewrite copies 2 MiB for every 4 KiB page that is written.",
+        "the server does not use transparent huge pages",
+        (
+            "With huge pages, each change during an AOF rewrite copies a 2 MiB page instead of a 4 "
+            "KiB page."
+        ),
         _huge_pages,
         problem="the server uses transparent huge pages",
         settings=("disable-thp",),

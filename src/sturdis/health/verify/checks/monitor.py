@@ -1,11 +1,24 @@
-"""Decides whether a Prometheus of the Prometheus operator selects a ServiceMonitor."""
+"""Follows the route from a Prometheus of the operator through the ServiceMonitor to the pod."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from sturdis.health.verify.checks.check import Judgement, failed, known, passed, unknown, warned
-from sturdis.model.facts import ClusterFacts, Unseen
-from sturdis.model.manifests import Manifest
+from sturdis.health.verify.checks.advice import redeploy, step
+from sturdis.health.verify.checks.check import (
+    Judgement,
+    failed,
+    in_cluster,
+    known,
+    known_object,
+    not_applicable,
+    passed,
+    unknown,
+    warned,
+)
+from sturdis.model.facts import ClusterFacts, NotVisible, ServerFacts, Unseen
+from sturdis.model.manifests import SERVICE_MONITOR, Manifest, Ref, selects
 from sturdis.model.report import Verdict
+from sturdis.model.spec import Spec
 from sturdis.text import units
 
 NAME_LABEL = "kubernetes.io/metadata.name"
@@ -50,10 +63,13 @@ def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) ->
         UndecidedError: The Prometheus objects could not be listed.
     """
     show = cluster.commands.kubectl("get", "prometheuses", "-A", "-o", "yaml", namespace="")
-    prometheuses = known(cluster.prometheuses, f"ask somebody who may run {show}")
+    prometheuses = known(
+        cluster.prometheuses,
+        step("ask someone with the required permissions to list the Prometheus objects", show),
+    )
     if not prometheuses:
         return warned(
-            "the cluster has no Prometheus object, and other collectors are not checked",
+            "the cluster has no Prometheus object, and Sturdis does not check other collectors",
             "create a Prometheus, or check that your collector reads ServiceMonitors",
         )
     results = [
@@ -78,27 +94,36 @@ def _judge_prometheus(
     name = f"{prometheus['kind']} {own_namespace}/{prometheus['metadata']['name']}"
     selector = spec.get("serviceMonitorSelector")
     if selector is None:
-        evidence = f"{name} has no serviceMonitorSelector, so it selects no monitor"
+        evidence = f"{name} has no serviceMonitorSelector, so it selects no ServiceMonitor"
         return failed(evidence, f"set serviceMonitorSelector in {name}")
     if not matches(selector, monitor["metadata"].get("labels") or {}):
-        evidence = f"{name} selects only monitors labelled {describe_selector(selector)}"
+        evidence = f"{name} only selects ServiceMonitors labeled {describe_selector(selector)}"
         apply = cluster.commands.sturdis("apply")
-        return failed(evidence, f"add matching labels to `labels` in the spec, then {apply}")
+        do = step("add matching labels to `labels` in sturdis.yaml, then deploy the change", apply)
+        return failed(evidence, do)
     namespace_selector = spec.get("serviceMonitorNamespaceSelector")
-    widen = f"make serviceMonitorNamespaceSelector of {name} select the namespace {namespace}"
+    widen = (
+        f"change the serviceMonitorNamespaceSelector of {name} to include the namespace {namespace}"
+    )
     if namespace_selector is None and own_namespace != namespace:
-        return failed(f"{name} looks for monitors only in its own namespace", widen)
+        return failed(f"{name} only looks for ServiceMonitors in its own namespace", widen)
     labels = cluster.namespace_labels
     if isinstance(labels, Unseen) and _keys(namespace_selector or {}) - {NAME_LABEL}:
         show = cluster.commands.kubectl("get", "ns", namespace, "--show-labels", namespace="")
-        return unknown(f"{name} selects namespaces by label: {labels.reason}", show)
+        return unknown(
+            (
+                f"{name} selects namespaces by label, but the labels could not be read: "
+                f"{labels.reason}"
+            ),
+            step("check the namespace's labels", show),
+        )
     visible = {} if isinstance(labels, Unseen) else labels
     if namespace_selector and not matches(namespace_selector, {**visible, NAME_LABEL: namespace}):
         return failed(
-            f"{name} looks only in namespaces labelled {describe_selector(namespace_selector)}",
+            f"{name} only looks in namespaces labeled {describe_selector(namespace_selector)}",
             widen,
         )
-    return passed(f"{name} selects it")
+    return passed(f"{name} selects the ServiceMonitor")
 
 
 def _keys(selector: Manifest) -> set[str]:
@@ -107,3 +132,81 @@ def _keys(selector: Manifest) -> set[str]:
         *(selector.get("matchLabels") or {}),
         *(expression["key"] for expression in expressions),
     }
+
+
+def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
+    """Judge whether the ServiceMonitor leads a Prometheus to the pod's metrics."""
+    cluster = in_cluster(facts)
+    apply = cluster.commands.sturdis("apply")
+    enable = step(
+        "set `monitoring.serviceMonitor: true` in sturdis.yaml, then deploy the change", apply
+    )
+    if not spec.monitoring.service_monitor:
+        return not_applicable("sturdis.yaml has `serviceMonitor: false`", enable)
+    ref = next((candidate for candidate in cluster.live if candidate.kind == SERVICE_MONITOR), None)
+    if ref is None:
+        return not_applicable("sturdis.yaml does not define a ServiceMonitor", enable)
+    live = cluster.live[ref]
+    if isinstance(live, NotVisible):
+        do = step("install the Prometheus operator, then deploy again", apply)
+        return warned(f"{live.reason}, so Prometheus cannot find the exporter", do)
+    monitor = known_object(live, ref, redeploy(cluster))
+    return _follow_monitor(spec, monitor, ref, cluster)
+
+
+def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
+    """Judge each step from a Prometheus through the monitor and a Service to the pod."""
+    show = step("list the Services", cluster.commands.kubectl("get", "services"))
+    services, apply = known(cluster.services, show), redeploy(cluster)
+    namespace_selector = monitor["spec"].get("namespaceSelector", {})
+    namespaces = namespace_selector.get("matchNames") or [spec.namespace]
+    if not namespace_selector.get("any") and spec.namespace not in namespaces:
+        evidence = f"{ref} only looks in namespace {', '.join(namespace_selector['matchNames'])}"
+        return failed(evidence, apply)
+    selector = monitor["spec"].get("selector", {})
+    selected = [
+        service
+        for service in services
+        if matches(selector, service["metadata"].get("labels") or {})
+    ]
+    if not selected:
+        labels = describe_selector(selector)
+        return failed(f"{ref} selects no Service, because none is labeled {labels}", apply)
+    ports = _monitored_ports(monitor, selected, ref, cluster)
+    if ports.verdict is not Verdict.PASS:
+        return ports
+    selection = judge_selection(monitor, spec.namespace, cluster)
+    evidence = f"{ports.seen}. {units.capitalized(selection.seen)}"
+    return Judgement(selection.verdict, evidence, selection.do)
+
+
+def _monitored_ports(
+    monitor: Manifest, services: Sequence[Manifest], ref: Ref, cluster: ClusterFacts
+) -> Judgement:
+    names = [endpoint.get("port", "") for endpoint in monitor["spec"].get("endpoints", ())]
+    for service in services:
+        ports: dict[str, Any] = {
+            port.get("name", ""): port.get("targetPort", port["port"])
+            for port in service["spec"].get("ports", ())
+        }
+        reachable = [
+            name for name in names if pod_port(cluster.pod, ports.get(name, "")) is not None
+        ]
+        if reachable and selects(service, cluster.pod):
+            monitored = f"{ref} finds port {reachable[0]} of the pod"
+            return passed(f"{monitored} through service {service['metadata']['name']}")
+    shown = ", ".join(service["metadata"]["name"] for service in services)
+    wanted = ", ".join(names) or "(none)"
+    evidence = f"{ref} selects service {shown}, which has no port {wanted} that routes to the pod"
+    return failed(evidence, redeploy(cluster))
+
+
+def pod_port(pod: Manifest, port: int | str) -> int | None:
+    """Return the number of the pod's port that a Service names by number or by name."""
+    if isinstance(port, int):
+        return port
+    for container in pod["spec"]["containers"]:
+        for exposed in container.get("ports", ()):
+            if exposed.get("name") == port:
+                return int(exposed["containerPort"])
+    return None

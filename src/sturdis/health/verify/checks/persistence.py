@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from sturdis.health.verify.checks.advice import show_info, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -50,16 +51,19 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
         return judgement
     if isinstance(facts.machine, Machine) and facts.machine.unloaded_file:
         unloaded = (
-            f"{facts.machine.unloaded_file} was not loaded: jobs that are missing may be there"
+            f"The server did not load {facts.machine.unloaded_file}, which may contain any "
+            "missing jobs"
         )
-        return failed(f"{judgement.seen}; {unloaded}", judgement.do)
+        return failed(f"{judgement.seen}. {unloaded}", judgement.do)
     if isinstance(facts.config, Mapping) and facts.config.get("save") == "":
-        no_snapshots = "and no snapshots are taken: any restart loses everything"
-        return failed(f"{judgement.seen}, {no_snapshots}", judgement.do)
+        no_snapshots = "Snapshots are off too, so any restart loses all data"
+        return failed(f"{judgement.seen}. {no_snapshots}", judgement.do)
     if hidden_settings(facts):
         replicas = number(facts, "connected_slaves")
         if replicas:
-            evidence = f"{judgement.seen}; {replicas} replicas have the data as well"
+            evidence = (
+                f"{judgement.seen}. The data is copied to {units.counted(replicas, 'replica')}"
+            )
             return warned(evidence, judgement.do)
     return judgement
 
@@ -67,24 +71,30 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
 def _only_snapshots(facts: ServerFacts) -> Judgement:
     """Fail a Dragonfly, which has no AOF, and say how much a kill would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
-    schedule, steps = config.get("snapshot_cron"), []
-    evidence = f"snapshot_cron {schedule or 'is not visible'}"
+    schedule, fixes = config.get("snapshot_cron"), []
+    evidence = f"The snapshot_cron setting is {schedule or 'not visible'}"
     if schedule == "":
-        evidence = "no snapshot_cron"
+        evidence = "No snapshots are scheduled (snapshot_cron is empty)"
         set_schedule = facts.commands.redis("config", "set", "snapshot_cron", EVERY_MINUTE)
-        steps.append(f"{set_schedule}    takes a snapshot every minute")
-        steps.append(f"add --snapshot_cron='{EVERY_MINUTE}' to its start command too")
+        fixes.append(step("schedule a snapshot every minute", set_schedule))
+        fixes.append(f"also add --snapshot_cron='{EVERY_MINUTE}' to Dragonfly's start command")
         # A fixed --dbfilename would stop the files from piling up, but the next start would then
         # not load the existing snapshots.
         if "{timestamp}" in config.get("dbfilename", ""):
-            steps.append("each snapshot gets new files: delete the older ones, or the disk fills")
-    steps.append("keep jobs that must not be lost on a Redis or Valkey with an append-only file")
+            fixes.append(
+                "each snapshot creates new files. Delete the old files regularly, or the disk "
+                "will fill up"
+            )
+    fixes.append("if you cannot afford to lose jobs, use Redis or Valkey with an append-only file")
     changes_field = "rdb_changes_since_last_success_save"
     if not isinstance(facts.info, Unseen) and changes_field in facts.info:
-        evidence += f"; {facts.info[changes_field]} changes since the last snapshot"
+        evidence += f". Changes since the last snapshot: {facts.info[changes_field]}"
     return failed(
-        f"Dragonfly has none, and loses what it got since its last snapshot; {evidence}",
-        "\n".join(steps) + ". " + SAVE_FIRST.format(save=facts.commands.redis("save")),
+        (
+            "Dragonfly has no append-only file, so a crash loses all writes since the last "
+            f"snapshot. {evidence}"
+        ),
+        steps(*fixes, SAVE_FIRST.format(save=facts.commands.redis("save"))),
     )
 
 
@@ -95,7 +105,8 @@ def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
         require_append_only(facts)
     judgement = expect(facts, "appendfsync", wanted, accept=lambda value: value in strong_enough)
     if judgement.verdict is Verdict.PASS and setting(facts, "appendonly") != "yes":
-        return not_applicable("the append-only file is off", "persistence.appendonly comes first")
+        do = "turn on the append-only file first (see persistence.appendonly)"
+        return not_applicable("the append-only file is off", do)
     return judgement
 
 
@@ -109,10 +120,20 @@ def _last_snapshot(facts: ServerFacts) -> Judgement:
     folder, save = facts.commands.redis("config", "get", "dir"), facts.commands.redis("save")
     return failed(
         f"the last snapshot failed: {error}",
-        f"do not restart it; {folder}    names the folder, which must exist, be writable and have "
-        f"room\nthen {save}    must say OK",
-        problem="snapshots fail",
-        why="Dragonfly keeps nothing else: any restart loses all jobs since the last good one.",
+        steps(
+            "do not restart the server",
+            step(
+                (
+                    "make sure that the data directory exists, is writable and has free space. "
+                    "To find it"
+                ),
+                folder,
+            ),
+            step("then take a snapshot. The reply must be OK", save),
+        ),
+        problem="snapshots are failing",
+        why="Snapshots are Dragonfly's only persistence. A restart loses all jobs added since the "
+        "last successful snapshot.",
     )
 
 
@@ -120,16 +141,16 @@ def _snapshots(_spec: Spec, facts: ServerFacts) -> Judgement:
     if is_dragonfly(facts):
         return _last_snapshot(facts)
     if (reason := hidden_settings(facts)) and not has_our_file(facts):
-        inspect = facts.commands.redis("info", "persistence")
-        return not_applicable(f"snapshots are up to who manages the server; {reason}", inspect)
+        evidence = f"snapshots are configured by whoever manages the server ({reason})"
+        return not_applicable(evidence, show_info(facts, "persistence"))
     rules = setting(facts, "save")
     if not rules:
-        return passed("no save rules")
+        return passed("no snapshots are scheduled")
     if not has_our_file(facts):
         return not_applicable(
-            f'save "{rules}": they cost a fork each, and are all that is left if the server is '
-            "ever started without its append-only file",
-            facts.commands.redis("info", "persistence"),
+            f'save "{rules}". Each snapshot needs a fork, but snapshots are the only fallback if '
+            "the server is ever started without its append-only file",
+            show_info(facts, "persistence"),
         )
     return warned(f'save "{rules}"', change(facts, {"save": ""}))
 
@@ -142,9 +163,15 @@ def _write(_spec: Spec, facts: ServerFacts) -> Judgement:
     folder = facts.commands.redis("config", "get", "dir")
     heal = facts.commands.sturdis("doctor", "--heal")
     return failed(
-        f"aof_last_write_status {status}: writes are refused until one succeeds",
-        f"do not restart; free disk space in the server's folder: {folder}    names it; then, "
-        f"even if writes work again, {heal}",
+        (
+            f"aof_last_write_status {status}. The server rejects all writes until it can write "
+            "the file again"
+        ),
+        steps(
+            "do not restart the server",
+            step("free up disk space in the data directory. To find the directory", folder),
+            step("then repair the append-only file, even if writes already work again", heal),
+        ),
     )
 
 
@@ -154,8 +181,11 @@ def _rewrite(_spec: Spec, facts: ServerFacts) -> Judgement:
         require_append_only(facts)
         return passed("aof_last_bgrewrite_status ok")
     return failed(
-        f"aof_last_bgrewrite_status {status}: the file grows until one succeeds",
-        f"{facts.commands.redis('bgrewriteaof')}; if it fails again, the server's log says why",
+        f"aof_last_bgrewrite_status {status}. The file keeps growing until a rewrite succeeds",
+        steps(
+            step("start another rewrite", facts.commands.redis("bgrewriteaof")),
+            "if it fails again, check the server's log for the reason",
+        ),
     )
 
 
@@ -164,30 +194,39 @@ def _fsync(_spec: Spec, facts: ServerFacts) -> Judgement:
     delayed = number(facts, "aof_delayed_fsync")
     if not delayed:
         return passed("aof_delayed_fsync 0")
-    watch = facts.commands.redis("config", "set", "latency-monitor-threshold", "100")
-    watch += f", then {facts.commands.redis('latency', 'latest')}; "
+    measure = step(
+        "to measure the delays, turn on the latency monitor and read it later",
+        facts.commands.redis("config", "set", "latency-monitor-threshold", "100"),
+        facts.commands.redis("latency", "latest"),
+    )
     return warned(
-        f"aof_delayed_fsync {delayed} since the server started: each time an fsync took 2s or "
-        "longer, and a kill or power cut could have lost the longest fsync plus 1s of writes",
-        f"{'' if hidden_settings(facts) else watch}move the data to a faster disk",
+        (
+            f"aof_delayed_fsync {delayed} since the server started. This counts how often an "
+            "fsync took 2s or longer. A crash or power failure at such a time could have lost "
+            "all writes made during that fsync, plus 1s"
+        ),
+        steps("move the data to a faster disk", "" if hidden_settings(facts) else measure),
     )
 
 
 def _disk(_spec: Spec, facts: ServerFacts) -> Judgement:
-    folder = facts.commands.redis("config", "get", "dir")
-    where = f"df -h on the server's machine, for its folder: {folder}    names it"
+    show = step(
+        "run `df -h` for the data directory on the server's machine. To find the directory",
+        facts.commands.redis("config", "get", "dir"),
+    )
     require_append_only(facts)
-    free = known(known(facts.machine, where).disk_free, where)
+    free = known(known(facts.machine, show).disk_free, show)
     aof_size = number(facts, "aof_current_size")
     need = max(number(facts, "aof_base_size"), number(facts, "used_memory_dataset"))
     evidence = (
-        f"{units.human_bytes(free)} free; the file has {units.human_bytes(aof_size)}, and a "
-        f"rewrite needs up to {units.human_bytes(need)} more"
+        f"{units.human_bytes(free)} free. The append-only file uses "
+        f"{units.human_bytes(aof_size)}, and a rewrite needs up to {units.human_bytes(need)} more"
     )
+    do = steps("free up disk space, or enlarge the disk", show)
     if free < need:
-        return failed(evidence, where)
+        return failed(evidence, do)
     if free < REWRITES_OF_SPACE * need:
-        return warned(evidence, where)
+        return warned(evidence, do)
     return passed(evidence)
 
 
@@ -195,25 +234,33 @@ def _restart(_spec: Spec, facts: ServerFacts) -> Judgement:
     result = facts.restarted
     if result is None or isinstance(result, NotVisible):
         reason = result.reason if result else "no restart was requested"
+        verify = f"{sturdis()} verify --restart"
         return not_applicable(
-            reason, f"{sturdis()} verify --restart, while {sturdis()} up is running"
+            reason, step("to test a restart, start the local server with `up`, then run", verify)
         )
     if isinstance(result, Unseen):
         verify = facts.commands.sturdis("verify", "--restart")
-        return unknown(result.reason, f"fix that first, then {verify}")
+        return unknown(result.reason, step("resolve that first, then repeat the test", verify))
     if isinstance(result, Refused):
-        return failed(result.reason, facts.commands.redis("info"))
+        return failed(result.reason, show_info(facts), problem="the restart test did not complete")
     if result.read != result.written:
-        lost = f"{result.marker}: wrote {result.written!r}, read {result.read!r} after the restart"
-        return failed(lost, facts.commands.redis("info", "persistence"))
-    return passed(f"{result.marker} survived; down for {result.downtime_milliseconds:.0f}ms")
+        lost = (
+            f"wrote {result.written!r} to the test key {result.marker}, but read {result.read!r} "
+            "after the restart"
+        )
+        return failed(lost, show_info(facts, "persistence"))
+    downtime = f"The server was down for {result.downtime_milliseconds:.0f}ms"
+    return passed(f"the test key {result.marker} survived. {downtime}")
 
 
 PERSISTENCE = (
     Check(
         "persistence.appendonly",
         "the append-only file is on",
-        "Without it a crash loses every job since the last snapshot, or all of them.",
+        (
+            "Without the append-only file, a crash loses every job since the last snapshot, or all "
+            "jobs if there is no snapshot."
+        ),
         _appendonly,
         problem="the append-only file is off",
         fail=Severity.SERIOUS,
@@ -221,25 +268,28 @@ PERSISTENCE = (
     ),
     Check(
         "persistence.appendfsync",
-        "writes are forced to disk at least as often as the spec says",
-        "With `no` the kernel decides when, and a power cut can lose half a minute of jobs.",
+        "writes are synced to disk at least as often as configured",
+        (
+            "A power failure loses the writes that have not been synced to disk. With `appendfsync "
+            "no`, that can be 30 seconds of jobs."
+        ),
         _appendfsync,
-        problem="writes are not forced to disk often enough",
+        problem="writes are not synced to disk often enough",
         fail=Severity.SERIOUS,
     ),
     Check(
         "persistence.fsync",
         "the disk keeps up with the append-only file",
-        "While an fsync is slow, Redis acknowledges writes that exist only in memory.",
+        "During a slow fsync, Redis acknowledges writes that exist only in memory.",
         _fsync,
-        problem="the disk has not kept up with the append-only file",
+        problem="the disk has been too slow for the append-only file",
         fail=Severity.SERIOUS,
         warn=Severity.MINOR,
     ),
     Check(
         "persistence.write",
         "the last write to the append-only file succeeded",
-        "After a failed one the server refuses all writes, and answers PING with MISCONF.",
+        "After a failed write, the server rejects all writes and answers PING with MISCONF.",
         _write,
         problem="the append-only file cannot be written",
         fail=Severity.CRITICAL,
@@ -247,24 +297,30 @@ PERSISTENCE = (
     Check(
         "persistence.rewrite",
         "the last rewrite of the append-only file succeeded",
-        "A file that is never rewritten fills the disk and takes ever longer to load.",
+        (
+            "Without rewrites, the file fills the disk and the server takes longer and longer to "
+            "start."
+        ),
         _rewrite,
         problem="the last rewrite of the append-only file failed",
         fail=Severity.SERIOUS,
     ),
     Check(
         "persistence.disk",
-        "the disk has room for a rewrite",
-        "A rewrite writes a complete new file before the old one is deleted.",
+        "the disk has enough free space for an AOF rewrite",
+        "A rewrite creates a complete new file before it deletes the old file.",
         _disk,
-        problem="the disk has too little room for a rewrite",
+        problem="the disk is low on space for an AOF rewrite",
         fail=Severity.SERIOUS,
         warn=Severity.MINOR,
     ),
     Check(
         "persistence.snapshots",
-        "no snapshots are taken in addition to the append-only file; Dragonfly's succeed",
-        "Each one forks and writes all data again, and a failed one stops all writes.",
+        "snapshots are off when the append-only file is used (on Dragonfly: snapshots succeed)",
+        (
+            "Each snapshot forks the server and writes all data again. If a snapshot fails, the "
+            "server rejects all writes."
+        ),
         _snapshots,
         problem="snapshots are taken in addition to the append-only file",
         fail=Severity.CRITICAL,
@@ -272,7 +328,10 @@ PERSISTENCE = (
     Check(
         "persistence.restart",
         "data survives a restart",
-        "The other checks suggest it; only a restart proves it.",
+        (
+            "The other checks only look at settings and status. This check restarts the server and "
+            "reads back a test key."
+        ),
         _restart,
         problem="data does not survive a restart",
     ),

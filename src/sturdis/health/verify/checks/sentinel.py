@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+from sturdis.health.verify.checks.advice import step, try_without_password
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -23,11 +24,13 @@ from sturdis.text.invocation import sturdis
 LEAST_SENTINELS = 3
 """Minimum number of sentinels that still have a majority for a failover after losing one."""
 
+_NO_MASTER = "no sentinel reports a master"
+
 
 def _sentinel_facts(facts: ServerFacts) -> SentinelFacts:
     if facts.sentinels is None:
-        do = f"{sturdis()} verify redis://SENTINEL:26379"
-        raise UndecidedError(not_applicable("no sentinel is known", do))
+        do = step("pass the address of a sentinel", f"{sturdis()} verify redis://SENTINEL:26379")
+        raise UndecidedError(not_applicable("no sentinel was found", do))
     return facts.sentinels
 
 
@@ -45,18 +48,19 @@ def _sentinel_command(facts: ServerFacts, subcommand: str) -> str:
 def _master(_spec: Spec, facts: ServerFacts) -> Judgement:
     group = _sentinel_facts(facts)
     masters = {view.master for view in group.sentinels if view.master}
-    show = _sentinel_command(facts, "master")
+    ask = _sentinel_command(facts, "master")
+    show = step("ask a sentinel for the master", ask)
     if not masters:
-        return unknown("no sentinel names a master", show)
+        return unknown(_NO_MASTER, show)
     if len(masters) == 1:
-        evidence = f"{group.master_name} is {masters.pop()}"
+        evidence = f"the master of {group.master_name} is {masters.pop()}"
         if silent := [view.address for view in group.sentinels if not view.master]:
-            return unknown(f"{evidence}; no answer from {', '.join(silent)}", show)
+            return unknown(f"{evidence}. No answer from {', '.join(silent)}", show)
         return passed(evidence)
-    evidence = "; ".join(
-        f"{view.address} names {view.master}" for view in group.sentinels if view.master
+    evidence = ", ".join(
+        f"{view.address} reports {view.master}" for view in group.sentinels if view.master
     )
-    do = f"{show}    again in 10s: after a failover they agree within seconds"
+    do = step("check again in 10s. After a failover, sentinels agree within seconds", ask)
     return failed(evidence, do)
 
 
@@ -68,8 +72,11 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
         if sentinel.down_after >= SUSPENDED_DOWN_AFTER
     ]:
         return warned(
-            f"failover is suspended on {', '.join(suspended)}, as during a change of topology",
-            "finish that change, or take it back (docs/move-or-scale.md)",
+            (
+                f"failover is suspended on {', '.join(suspended)}, which happens during a topology "
+                "change"
+            ),
+            "finish the topology change, or roll it back (see docs/move-or-scale.md)",
         )
     silent = [f"{view.address}: {view.trouble}" for view in group.sentinels if view.trouble]
     without_quorum = [
@@ -78,65 +85,73 @@ def _quorum(_spec: Spec, facts: ServerFacts) -> Judgement:
         if not view.trouble and not view.agreement.startswith("OK")
     ]
     able = len(group.sentinels) - len(silent) - len(without_quorum)
-    evidence = "; ".join(
-        [f"{able} of {len(group.sentinels)} sentinels can", *silent, *without_quorum]
+    summary = f"{able} of {len(group.sentinels)} sentinels can reach a quorum"
+    evidence = "\n".join((summary, *silent, *without_quorum))
+    do = step(
+        "start or reconnect the other sentinels, then check the quorum",
+        _sentinel_command(facts, "ckquorum"),
     )
-    do = f"start or connect the others; then {_sentinel_command(facts, 'ckquorum')}"
     if able == 0:
         return failed(evidence, do)
     if silent or without_quorum:
         return warned(evidence, do)
     if able < LEAST_SENTINELS:
-        return warned(evidence, "run three sentinels, each on a machine of its own")
+        return warned(evidence, "run three sentinels, each on a separate machine")
     return passed(evidence)
 
 
 def _replicas(_spec: Spec, facts: ServerFacts) -> Judgement:
     group = _sentinel_facts(facts)
+    do = step("check the state of the replicas", _sentinel_command(facts, "replicas"))
     if not any(view.master for view in group.sentinels):
-        return unknown("no sentinel names a master", _sentinel_command(facts, "replicas"))
+        return unknown(_NO_MASTER, do)
     troubled = [f"{view.address}: {view.trouble}" for view in group.replicas if view.trouble]
     able = len(group.replicas) - len(troubled)
-    evidence = "; ".join([f"{able} of {len(group.replicas)} replicas can", *troubled])
-    do = _sentinel_command(facts, "replicas")
+    evidence = "\n".join((f"{able} of {len(group.replicas)} replicas can be promoted", *troubled))
     if able == 0:
         return failed(evidence, do)
     return warned(evidence, do) if troubled else passed(evidence)
 
 
 def _isolation(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if known(facts.password_required, facts.commands.redis("ping")):
+    if known(facts.password_required, try_without_password(facts)):
         return passed("the servers have a password")
     name = _sentinel_facts(facts).master_name
     return warned(
-        f"the servers have no password; the master's name is {name}",
-        "give each deployment a password of its own: requirepass and masterauth for its servers, "
-        "sentinel auth-pass for its sentinels",
+        f"the servers have no password, and the master name is {name}",
+        (
+            "give each deployment its own password. Set `requirepass` and `masterauth` on the "
+            "servers, and `sentinel auth-pass` on the sentinels"
+        ),
     )
 
 
 SENTINEL = (
     Check(
         "sentinel.master",
-        "all sentinels name the same master",
-        "A client that is sent to another server loses the jobs that it adds there.",
+        "all sentinels report the same master",
+        "If a client is sent to the wrong server, the jobs it adds there are lost.",
         _master,
-        problem="sentinels disagree about who is master",
+        problem="the sentinels disagree about which server is the master",
         fail=Severity.CRITICAL,
     ),
     Check(
         "sentinel.quorum",
-        "enough sentinels can promote a replica together",
-        "If most of them do not see each other, nobody replaces a master that fails.",
+        "enough sentinels are available for a failover",
+        "A failed master is only replaced if a majority of the sentinels can reach each other.",
         _quorum,
-        problem="sentinels are missing, or cut off from the others",
+        problem="some sentinels are missing or cannot reach the others",
         fail=Severity.SERIOUS,
         warn=Severity.SERIOUS,
     ),
     Check(
         "sentinel.replicas",
         "every replica can be promoted",
-        "Without one there is no failover, and a master that refuses to write alone stops.",
+        (
+            "A failover needs a healthy replica. A master that requires replicas also rejects "
+            "writes "
+            "without them."
+        ),
         _replicas,
         problem="replicas cannot be promoted",
         fail=Severity.SERIOUS,
@@ -144,11 +159,14 @@ SENTINEL = (
     ),
     Check(
         "sentinel.password",
-        "other deployments' sentinels cannot take the servers over",
-        "Where addresses are used again, sentinels have made one deployment's server a replica of "
-        "another's, and replaced its data.",
+        "sentinels of other deployments cannot take over the servers",
+        (
+            "When IP addresses are reused, another deployment's sentinels can turn this server "
+            "into "
+            "a replica of their own master, which replaces its data."
+        ),
         _isolation,
-        problem="other sentinels may take the servers over",
+        problem="sentinels of other deployments could take over the servers",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
     ),

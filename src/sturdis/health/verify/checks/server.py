@@ -1,7 +1,9 @@
 """Checks on the server: its release and known defects, its settings, and room for clients."""
 
 import re
+from collections.abc import Sequence
 
+from sturdis.health.verify.checks.advice import show_info, show_setting, step, steps
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -32,6 +34,7 @@ from sturdis.model.render.redis_conf import ServerSetup
 from sturdis.model.report import Severity
 from sturdis.model.servers import Release
 from sturdis.model.spec import IMAGES, Spec
+from sturdis.text.units import capitalized, counted
 
 CLIENTS_WARN = 80
 """Percentage of maxclients in use above which to warn: docs/decisions/checks.md#thresholds."""
@@ -51,32 +54,37 @@ FILE_NAMES = ("dbfilename", "appenddirname", "appendfilename")
 """The settings that name the files in the server's folder."""
 
 
-IN_A_CLUSTER = "give each master a replica, which keeps the writes that its file loses"
+IN_A_CLUSTER = (
+    "give each master a replica, which keeps the writes that the append-only file would lose"
+)
 """The advice for a data-loss defect on a Redis Cluster, where `up`'s guard is not available."""
 
 
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if other := servers.other_product(known(facts.info, facts.commands.redis("info", "server"))):
+    if other := servers.other_product(known(facts.info, show_info(facts, "server"))):
         images = " or ".join(IMAGES.values())
-        do = may_empty(f"run Redis or Valkey, such as {images}")
-        return warned(f"{other} is untested", do)
+        do = may_empty(f"use Redis or Valkey, such as {images}")
+        return warned(f"Sturdis is not tested with {other}", do)
     release = _release(facts)
     if release.tested:
-        return passed(f"{release}, of a release line that Sturdis is tested with")
+        return passed(f"{release}. Sturdis is tested with this release series")
     if release.known:
-        return passed(f"{release}, known from its release notes; Sturdis is not tested with it")
+        return passed(
+            f"{release}. Sturdis knows this version from its release notes, but is not tested "
+            "with it"
+        )
     if release.newer_than_tables:
-        return passed(f"{release}, newer than the versions that Sturdis is tested with")
-    evidence = f"{release} is untested"
+        return passed(f"{release}, which is newer than the versions that Sturdis is tested with")
+    evidence = f"Sturdis is not tested with {release}"
     if release.product == "redis" and release.version[:2] == (6, 0):
-        evidence = f"{release} is supported as a target, but Sturdis does not track its bugs"
+        evidence = f"Sturdis can connect to {release}, but does not track its bugs"
     return warned(evidence, _leave_unknown_line(facts, release))
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
     """Return advice for an unknown release: never a downgrade, which may not load the data."""
-    step = restarting(facts, _advice_to_upgrade(release))
-    return f"{step}; for a managed server, see its provider's release notes"
+    upgrade = restarting(facts, _advice_to_upgrade(release))
+    return steps(upgrade, "for a managed server, check the provider's release notes")
 
 
 def _advice_to_upgrade(release: Release) -> str:
@@ -87,7 +95,7 @@ def _advice_to_upgrade(release: Release) -> str:
 def _advice_to_run(release: Release) -> str:
     """Advise one release series only: early patches of a newer series may be vulnerable."""
     major, minor, _patch = release.version
-    return f"run {release} or a later {major}.{minor}.x"
+    return f"switch to {release} or a later {major}.{minor}.x version"
 
 
 def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
@@ -96,29 +104,33 @@ def _is_prevented(defect: servers.Defect, facts: ServerFacts) -> bool:
 
 
 def _defects(_spec: Spec, facts: ServerFacts) -> Judgement:
-    if other := servers.other_product(known(facts.info, facts.commands.redis("info", "server"))):
+    if other := servers.other_product(known(facts.info, show_info(facts, "server"))):
         return _defects_of_other_product(other)
     release = _release(facts)
     if release.newer_than_tables:
         return passed(_describe_newer_version(release, facts))
     if not release.known:
         do = _leave_unknown_line(facts, release)
-        return unknown(f"the defects of {release} are not known", do)
+        return unknown(f"Sturdis has no list of known bugs for {release}", do)
     defects = servers.of(release.product, release.version)
     vulnerabilities = servers.vulnerabilities(release)
     harmful = [
         defect for defect in defects if defect.costs_jobs and not _is_prevented(defect, facts)
     ]
-    evidence = "; ".join(_described(defect, facts) for defect in (harmful or defects))
+    evidence = _list_bugs(harmful or defects, facts)
     if not harmful and not vulnerabilities:
-        return passed(evidence or "none known")
-    harms = ["can lose jobs"] if harmful else []
+        return passed(evidence or "no known bugs")
+    harms = ["a known data-loss bug"] if harmful else []
     if vulnerabilities:
-        harms.insert(0, "lets clients run code")
+        harms.insert(0, "known vulnerabilities")
         names = ", ".join(vulnerability.name for vulnerability in vulnerabilities)
-        runs_code = f"clients can run code on its machine, unless your package fixes {names}"
-        evidence = f"{runs_code}; {evidence}" if harmful else runs_code
-    problem = "a known defect of this release " + ", and another ".join(harms)
+        runs_code = (
+            "clients can run code on the server's machine, unless your package has patches for "
+            f"{names}"
+        )
+        evidence = f"{runs_code}. {capitalized(evidence)}" if harmful else runs_code
+    evidence = f"{release}. {capitalized(evidence)}"
+    problem = "this server version has " + " and ".join(harms)
     do = cure_first(_cure(facts, release, harmful), facts.commands)
     return warned(evidence, do, problem=problem)
 
@@ -129,12 +141,10 @@ def _describe_newer_version(release: Release, facts: ServerFacts) -> str:
     last_listed = f"{release.product} {major}.{minor}"
     evidence = f"{release} is newer than the list of known bugs, which ends at {last_listed}"
     open_bugs = [
-        _described(defect, facts)
-        for defect in servers.of(release.product, release.version)
-        if defect.costs_jobs
+        defect for defect in servers.of(release.product, release.version) if defect.costs_jobs
     ]
     if open_bugs:
-        evidence += f". Not fixed in {last_listed}: {'; '.join(open_bugs)}"
+        evidence += f". Not fixed in {last_listed}: {_list_bugs(open_bugs, facts)}"
     return evidence
 
 
@@ -142,9 +152,8 @@ def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -
     """Return the step that ends the vulnerabilities of a release, and its `harmful` defects."""
     is_vulnerable = bool(servers.vulnerabilities(release))
     if not harmful or facts.slots is not None:
-        step = _advice_to_upgrade(release)
-        steps = ([step] if is_vulnerable else []) + ([IN_A_CLUSTER] if harmful else [])
-        return restarting(facts, ", and ".join(steps))
+        upgrades = [_advice_to_upgrade(release)] if is_vulnerable else []
+        return restarting(facts, ", and ".join(upgrades + ([IN_A_CLUSTER] if harmful else [])))
     upgrade = servers.upgrade_for(release) if is_vulnerable or release.too_old else None
     guard = f"{harmful[0].do} with {upgrade or release}"
     # The first version with the fix lacks later security fixes.
@@ -159,56 +168,69 @@ def _defects_of_other_product(name: str) -> Judgement:
     """Judge the defects of a Redis-compatible product, such as Dragonfly."""
     version = re.fullmatch(r"dragonfly df-v(\d+)\.(\d+)\.(\d+)", name)
     if version is None or tuple(map(int, version.groups())) > servers.SILENT_EVENTS:
-        return not_applicable(f"the defects of {name} are not known here", "read its changelog")
+        return not_applicable(
+            f"Sturdis has no list of known bugs for {name}", "check its changelog"
+        )
     return warned(
-        "QueueEvents fail, and waitUntilFinished never ends, with ioredis 6 [dragonfly#8064]",
-        may_empty("set `protocol: 2` in the connection of QueueEvents, or run a newer Dragonfly"),
-        problem="a known defect of this release breaks QueueEvents",
+        "with ioredis 6, QueueEvents fails and waitUntilFinished never returns [dragonfly#8064]",
+        may_empty(
+            "set `protocol: 2` in the connection options of QueueEvents, or upgrade Dragonfly"
+        ),
+        problem="this server version has a known bug that breaks QueueEvents",
     )
 
 
+def _list_bugs(defects: Sequence[servers.Defect], facts: ServerFacts) -> str:
+    first, *others = [_described(defect, facts) for defect in defects] or [""]
+    return ". ".join((first, *map(capitalized, others)))
+
+
 def _described(defect: servers.Defect, facts: ServerFacts) -> str:
-    prevented = " (prevented by the guard)" if _is_prevented(defect, facts) else ""
+    prevented = " (prevented by the startup AOF check)" if _is_prevented(defect, facts) else ""
     return f"{defect.what} [{defect.reference}]{prevented}"
 
 
 def _release(facts: ServerFacts) -> Release:
-    show = facts.commands.redis("info", "server")
+    show = show_info(facts, "server")
     product, _version = servers.told(known(facts.info, show))
     text = info(facts, f"{product}_version")
     release = servers.release_of(product, text)
     if release is None:
-        raise UndecidedError(unknown(f"INFO says {product}_version:{text}", show))
+        raise UndecidedError(
+            unknown(f"INFO shows {product}_version:{text}, which is not a version number", show)
+        )
     return release
 
 
 def _configuration(spec: Spec, facts: ServerFacts) -> Judgement:
     if not facts.has_spec:
-        return not_applicable(
-            "no spec describes this server", facts.commands.sturdis("verify", "--spec", "FILE")
-        )
-    show = facts.commands.redis("config", "get", "*")
+        verify = facts.commands.sturdis("verify", "--spec", "FILE")
+        do = step("pass a config file to compare the settings with", verify)
+        return not_applicable("there is no sturdis.yaml for this server", do)
+    show = show_setting(facts, "*")
     if is_dragonfly(facts):
-        return not_applicable("Dragonfly has other settings", show)
+        return not_applicable("Dragonfly does not use the same settings as Redis", show)
     hidden = hidden_settings(facts)
-    by_hand = f"compare the spec with the settings {where_managed(facts)}"
+    by_hand = f"compare sturdis.yaml with the settings {where_managed(facts)}"
     if isinstance(facts.config, NotVisible):
         return unknown(hidden, by_hand)
     config = known(facts.config, show)
     wanted = {name: value for name, value in _spec_settings(spec) if name in config}
     if not wanted:
-        return unknown("none of its settings can be read", show)
+        return unknown("none of the server's settings could be read", show)
     if config.get("maxmemory") == "0":  # reported by memory.maxmemory
         wanted.pop("maxmemory", None)
     drift = {name: value for name, value in wanted.items() if config[name] != value}
     if not drift:
-        evidence = f"{len(wanted)} settings match the spec"
+        evidence = f"{len(wanted)} settings match sturdis.yaml"
         return unknown(f"{evidence}, but {hidden}", by_hand) if hidden else passed(evidence)
-    evidence = "; ".join(f"{name} {config[name]}, not {value}" for name, value in drift.items())
+    evidence = ", ".join(
+        f"{name} is {config[name]} (expected {value})" for name, value in drift.items()
+    )
     limit = drift.pop("maxmemory", None)
-    steps = [change(facts, drift)] if drift else []
-    steps += [] if limit is None else [limit_memory(facts, int(limit))]
-    return warned(evidence, "\n".join(steps))
+    fixes = [change(facts, drift)] if drift else []
+    fixes += [] if limit is None else [limit_memory(facts, int(limit))]
+    return warned(evidence, steps(*fixes))
 
 
 def _spec_settings(spec: Spec) -> list[tuple[str, str]]:
@@ -239,18 +261,24 @@ def _provider_omits(facts: ServerFacts, field: str) -> bool:
 def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
     connected = number(facts, "connected_clients")
     maxclients = number(facts, "max_clients" if is_dragonfly(facts) else "maxclients")
-    evidence = f"{connected} of {maxclients} connections"
+    evidence = f"{connected} of {maxclients} connections in use"
     if not _provider_omits(facts, "blocked_clients"):
         evidence += f", {number(facts, 'blocked_clients')} of them blocked"
     rejected = 0
     if _provider_omits(facts, "rejected_connections"):
-        evidence += "; the provider does not report rejected connections"
+        evidence += ". The provider does not report rejected connections"
     elif not is_dragonfly(facts):  # which reports -1
         rejected = number(facts, "rejected_connections")
-        evidence += f"; {rejected} were rejected"
-    do = f"{facts.commands.redis('client', 'list')}    shows who has them; share connections, or "
-    do += (
-        f"allow more, such as twice as many:\n{change(facts, {'maxclients': str(2 * maxclients)})}"
+        evidence += f". {counted(rejected, 'connection was', 'connections were')} rejected"
+    do = steps(
+        step(
+            "find out which clients hold the connections, and share connections where you can",
+            facts.commands.redis("client", "list"),
+        ),
+        (
+            "or, to allow twice as many connections, "
+            f"{change(facts, {'maxclients': str(2 * maxclients)})}"
+        ),
     )
     share = percent(connected, maxclients)
     if share > CLIENTS_FAIL:
@@ -262,33 +290,36 @@ SERVER = (
     Check(
         "server.version",
         "the server runs a known version, or a newer one",
-        "The file formats and defects of other releases are not known.",
+        "Sturdis does not know the file formats and bugs of other versions.",
         _version,
-        problem="Sturdis does not know the server's release",
+        problem="Sturdis does not know this server version",
     ),
     Check(
         "server.defects",
-        "no known defect of this release can lose jobs here, or lets clients run code",
-        "Some releases have known security or data-loss bugs.",
+        "the server version has no known data-loss bug or vulnerability that applies here",
+        "Bugs in the server can affect your jobs even if it is configured correctly.",
         _defects,
-        problem="a known defect of this release can lose jobs",
+        problem="this server version has a known data-loss bug",
     ),
     Check(
         "configuration",
-        "all other settings match the spec",
-        "A setting that was changed at run time may change back at the next restart.",
+        "all other settings match sturdis.yaml",
+        "A setting that was changed at runtime may revert at the next restart.",
         _configuration,
-        problem="settings differ from the spec",
+        problem="the server's settings differ from sturdis.yaml",
         fail=Severity.MINOR,
         warn=Severity.MINOR,
         settings=tuple(name for name, _value in _spec_settings(Spec())),
     ),
     Check(
         "clients",
-        "there is room for more connections, and none was rejected",
-        "A worker needs two connections; if they are rejected, it processes nothing.",
+        "the server has spare connections and has not rejected any",
+        (
+            "Each worker needs two connections. If the server rejects them, the worker cannot "
+            "process jobs."
+        ),
         _clients,
-        problem="connections are running out",
+        problem="the server is running out of connections",
         fail=Severity.CRITICAL,
         warn=Severity.MINOR,
     ),

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from sturdis.health.verify.checks.advice import show_info, step, steps
 from sturdis.health.verify.checks.check import Judgement, failed, info, number
 from sturdis.health.verify.checks.settings import has_our_file, hidden_settings, where_managed
 from sturdis.model import providers, replies
@@ -28,18 +29,33 @@ class Refusal:
 
 def restore_replicas(commands: Commands) -> str:
     """Return the advice for NOREPLICAS."""
-    return (
-        f"bring the replicas back: {commands.redis('info', 'replication')}    shows which are "
-        "connected; port=0 is an archiver, silent while it cannot store. Do not lower "
-        "min-replicas-to-write before you know that no other server has taken over: what this one "
-        "accepts then is lost when it follows the new one"
+    return steps(
+        step(
+            "start or reconnect the missing replicas. To see which are connected",
+            commands.redis("info", "replication"),
+        ),
+        (
+            "a replica with port=0 is a backup process. It stops acknowledging writes while it "
+            "cannot write to the backup location"
+        ),
+        (
+            "do not lower min-replicas-to-write until you are sure that no other server has "
+            "become the master. Otherwise, all writes to this server are lost when it starts "
+            "replicating from the new master"
+        ),
     )
 
 
 def _find_master(commands: Commands) -> str:
-    return (
-        f"{commands.redis('info', 'replication')}    names its master; with reconnectOnError, "
-        "clients leave a server that has become a replica"
+    return steps(
+        step(
+            "connect your clients to the master. To find its address",
+            commands.redis("info", "replication"),
+        ),
+        (
+            "set reconnectOnError in your clients, so that they reconnect when a server becomes "
+            "a replica"
+        ),
     )
 
 
@@ -47,29 +63,37 @@ REFUSALS: Mapping[str, Refusal] = {
     "OOM": Refusal(
         "writes are refused: memory is full",
         lambda _: (
-            "free memory first (memory.used says how); do not restart workers before that, since a "
-            "starting worker cannot fetch jobs and retries in a loop"
+            "free some memory (see memory.used for what uses it). Do not restart workers before "
+            "that, because a new worker cannot fetch jobs and retries in a loop"
         ),
     ),
     "MISCONF": Refusal(
         "writes are refused: the append-only file could not be written",
-        lambda commands: f"fix the disk, then {commands.sturdis('doctor', '--heal')}",
+        lambda commands: step(
+            "fix the disk, then repair the append-only file", commands.sturdis("doctor", "--heal")
+        ),
     ),
     "READONLY": Refusal("writes are refused: the server is a replica", _find_master),
     "MASTERDOWN": Refusal("commands are refused: this replica has lost its master", _find_master),
     "NOREPLICAS": Refusal("writes are refused: too few replicas are connected", restore_replicas),
     "CLUSTERDOWN": Refusal(
         "commands are refused: the Redis Cluster is down",
-        lambda commands: (
-            f"{commands.redis('cluster', 'nodes')}    marks nodes that cannot be reached with "
-            "`fail`: restore the network, or start them again on their own data"
+        lambda commands: step(
+            (
+                "restore the network, or restart the failed nodes with their existing data. "
+                "Unreachable nodes are marked `fail` in this list"
+            ),
+            commands.redis("cluster", "nodes"),
         ),
     ),
     "BUSY": Refusal(
         "commands are refused while long scripts run",
-        lambda commands: (
-            f"{commands.redis('slowlog', 'get')}    shows the scripts and their clients; give "
-            "BullMQ's clean() and obliterate() a smaller limit"
+        lambda commands: steps(
+            step(
+                "find the slow scripts and the clients that run them",
+                commands.redis("slowlog", "get"),
+            ),
+            "if you call BullMQ's clean() or obliterate(), pass a smaller limit",
         ),
     ),
 }
@@ -77,9 +101,12 @@ REFUSALS: Mapping[str, Refusal] = {
 
 FAILED_SNAPSHOT = Refusal(
     "writes are refused: the last snapshot failed",
-    lambda commands: (
-        f"fix the disk or the folder, as the server's log says; then {commands.redis('bgsave')}"
-        "    ends the refusal if it succeeds"
+    lambda commands: steps(
+        "check the server's log for the cause, and fix the disk or the data directory",
+        step(
+            "then take a snapshot. If it succeeds, the server accepts writes again",
+            commands.redis("bgsave"),
+        ),
     ),
 )
 """MISCONF when a failed BGSAVE caused it, rather than a failed AOF write."""
@@ -88,8 +115,10 @@ FAILED_SNAPSHOT = Refusal(
 def free_storage(commands: Commands) -> str:
     """Return how to get below the quota of a plan's storage."""
     clean = commands.sturdis("queues clean")
-    larger = may_empty("raise the plan")
-    return f"{clean}    saves old completed jobs in a file and deletes them\nor {larger}"
+    return steps(
+        step("delete old completed jobs. This saves them to a file first", clean),
+        may_empty("or upgrade your plan"),
+    )
 
 
 def judge_error(reply: str, facts: ServerFacts) -> Judgement:
@@ -105,26 +134,38 @@ def judge_error(reply: str, facts: ServerFacts) -> Judgement:
         return failed(reply, free_storage(facts.commands), problem="the plan's quota is used up")
     if refusal := REFUSALS.get(word):
         return failed(reply, refusal.do(facts.commands), problem=refusal.what)
-    return failed(reply, facts.commands.redis("info"))
+    return failed(reply, show_info(facts))
 
 
 def _busy(reply: str, facts: ServerFacts) -> Judgement:
     """Judge a BUSY reply. INFO and CONFIG are refused, so only a spec shows if the AOF is on."""
     redis = facts.commands.redis
-    why = "No other command runs meanwhile. Locks expire, so active jobs may be run again."
+    why = (
+        "The server runs no other commands in the meantime. Job locks expire, so active jobs may "
+        "run twice."
+    )
     if "KILL" not in reply:
-        return failed(reply, "wait until it has finished", problem="the server is busy", why=why)
+        return failed(
+            reply, "wait until the server has finished", problem="the server is busy", why=why
+        )
     kill = redis("function" if "FUNCTION KILL" in reply else "script", "kill")
     loses = "the script's writes"
     if not has_our_file(facts):
-        loses += "; without an append-only file also ALL JOBS since the last snapshot"
+        loses += ". Without an append-only file, it also loses ALL JOBS since the last snapshot"
     return failed(
         reply,
-        f"{kill}    ends the script if it has not written yet\n"
-        "if that answers UNKILLABLE, wait: nothing is lost if the script ends by itself\n"
-        f"only if it never does: {redis('shutdown', 'nosave')}    stops the server, which must "
-        f"then be started again. This loses {loses}",
-        problem="a script blocks the server",
+        steps(
+            step("stop the script. This only works if it has not written anything yet", kill),
+            "if the reply is UNKILLABLE, wait. Nothing is lost if the script finishes",
+            step(
+                (
+                    "only if the script never finishes, shut the server down and then start it "
+                    f"again. This loses {loses}"
+                ),
+                redis("shutdown", "nosave"),
+            ),
+        ),
+        problem="a script is blocking the server",
         why=why,
     )
 
@@ -137,10 +178,15 @@ def _loading(reply: str, facts: ServerFacts) -> Judgement:
         evidence += f": {fields['loading_loaded_perc'].rstrip('%')}% done, about {left} left"
     return failed(
         evidence,
-        "wait; do not restart it, or the load begins again. If a health check keeps restarting it, "
-        "give that more time (start_period in Compose, startupProbe in Kubernetes)",
+        steps(
+            "wait. Do not restart the server, because loading would start over",
+            (
+                "if a health check keeps restarting the server, allow more time for startup "
+                "(start_period in Compose, startupProbe in Kubernetes)"
+            ),
+        ),
         problem="the server is still loading its data",
-        why="Commands are refused until the load is complete. Stored jobs are not affected.",
+        why="The server rejects commands until loading is complete. Stored jobs are not affected.",
     )
 
 
@@ -153,18 +199,19 @@ def _failed_snapshot(facts: ServerFacts) -> Judgement:
     folder = facts.config.get("dir") if isinstance(facts.config, Mapping) else None
     evidence = "MISCONF: the last RDB snapshot failed"
     if folder == "":
-        evidence += "; the server's folder no longer exists"
+        evidence += ". The server's data directory no longer exists"
     elif folder is not None:
         evidence += f" in {folder}"
     if isinstance(facts.machine, Machine) and isinstance(facts.machine.disk_free, int):
-        evidence += f", where {human_bytes(facts.machine.disk_free)} are free"
+        evidence += f". The disk has {human_bytes(facts.machine.disk_free)} free"
     if fields.get("aof_enabled") == "0" and "rdb_changes_since_last_save" in fields:
-        evidence += f"; {fields['rdb_changes_since_last_save']} changes are in memory only"
+        evidence += f". Changes that exist only in memory: {fields['rdb_changes_since_last_save']}"
     return failed(
         evidence,
-        f"do not restart the server; {_fix_snapshots(folder, facts)}",
+        steps("do not restart the server", _fix_snapshots(folder, facts)),
         problem=FAILED_SNAPSHOT.what,
-        why="With stop-writes-on-bgsave-error, writes are refused until a snapshot succeeds.",
+        why="With stop-writes-on-bgsave-error, the server rejects writes until a snapshot "
+        "succeeds.",
     )
 
 
@@ -172,26 +219,44 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
     commands = facts.commands
     if hidden_settings(facts):
         return (
-            f"free disk space or memory {where_managed(facts)}. Writes are accepted again after "
-            "the next snapshot that succeeds"
+            f"free up disk space or memory {where_managed(facts)}. The server accepts writes "
+            "again after the next successful snapshot"
         )
     accept = commands.redis("config", "set", "stop-writes-on-bgsave-error", "no")
     move = commands.sturdis("migrate", "--copy", "--from", facts.address, "--to", "ADDRESS")
-    move_away = f"\n{accept}    accepts writes again, which no restart would load\n{move}    "
-    move_away += "then moves all jobs to a new server"
+    move_away = steps(
+        step("let the server accept writes again. They will not survive a restart", accept),
+        step("then move all jobs to a new server", move),
+    )
     if folder == "":
-        return f"it cannot save to a deleted folder, even one that is created again{move_away}"
+        return steps(
+            "the server cannot save to a deleted directory, even if you create it again", move_away
+        )
     if folder and SYSTEM_FOLDER.match(folder):
-        return (
-            f"do NOT make {folder} writable: intruders set such a folder to take over the machine. "
-            f"Close the port to others, and give the next server a password{move_away}"
+        return steps(
+            (
+                f"do NOT make {folder} writable. Attackers point Redis at this directory to take "
+                "over the machine"
+            ),
+            "block outside access to the port, and set a password on the new server",
+            move_away,
         )
     has_file = facts.seen_info.get("aof_enabled") == "1"
-    cost = "the append-only file keeps them" if has_file else "until then, a restart loses them"
-    return (
-        "its log names the cause: a full disk, no permission to write the folder, or no memory "
-        f"to fork. Fix that, then\n{commands.redis('bgsave')}    ends the refusal\n"
-        f"or, until that is fixed: {accept}    accepts writes at once; {cost}"
+    cost = (
+        "The append-only file still records them"
+        if has_file
+        else "A restart loses them until a snapshot succeeds"
+    )
+    return steps(
+        (
+            "check the server's log for the cause: a full disk, a data directory that is not "
+            "writable, or not enough memory to fork"
+        ),
+        step(
+            "fix the cause, then take a snapshot so that the server accepts writes again",
+            commands.redis("bgsave"),
+        ),
+        step(f"or, as a stopgap, let the server accept writes right away. {cost}", accept),
     )
 
 
@@ -199,15 +264,27 @@ def judge_pause(facts: ServerFacts) -> Judgement:
     """Return the failure of a server whose writes are paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
     state = facts.seen_info.get("master_failover_state", "no-failover")
-    evidence = "a command that counts as a write is held back, while reads are answered"
-    do = (
-        "a pause ends by itself. Unless a failover, upgrade or migration is under way: "
-        f"{redis('client', 'unpause')}    ends it now; during one, what is written then may be lost"
+    evidence = "the server answers reads, but holds back write commands"
+    do = steps(
+        "wait for the pause to expire",
+        step(
+            (
+                "or end the pause now, but not during a failover, upgrade or migration, because "
+                "new writes could then be lost"
+            ),
+            redis("client", "unpause"),
+        ),
     )
     if state != "no-failover":
-        evidence += f"; FAILOVER is in the state {state}"
-        do = f"wait for the replica to catch up; or {redis('failover', 'abort')}    keeps this "
-        do += "server the master. Then check that the replica has not become one, too"
+        evidence += f". A FAILOVER is in progress ({state})"
+        do = steps(
+            "wait for the replica to catch up",
+            step(
+                "or abort the failover, so that this server stays the master",
+                redis("failover", "abort"),
+            ),
+            "after an abort, check that the replica has not also become a master",
+        )
     return failed(
         evidence,
         do,
@@ -228,37 +305,58 @@ def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
     if link == "up" or is_syncing:
         return failed(
             evidence + (", full resync in progress" if is_syncing else ""),
-            "connect clients to the master, or to the primary endpoint of a managed service: "
-            + PLAIN.sturdis("verify", str(master)),
+            step(
+                (
+                    "connect your clients to the master, or to the primary endpoint of a "
+                    "managed service. To check the master"
+                ),
+                PLAIN.sturdis("verify", str(master)),
+            ),
         )
     if (down := facts.seen_info.get("master_link_down_since_seconds", "")).isdecimal():
         evidence += f" for {lasting(number(facts, 'master_link_down_since_seconds'))}"
     elif down:
-        evidence += "; it has never been up"
-    problem = "writes are refused: the server is a replica, and cannot reach its master"
+        evidence += ". The link has never been up"
+    problem = "writes are refused: the server is a replica and cannot reach its master"
     return failed(evidence, _end_replication(spec, facts), problem=problem)
 
 
 def _end_replication(spec: Spec, facts: ServerFacts) -> str:
     is_ours = facts.has_spec and spec.topology == "sentinel"
     if facts.is_watched or facts.sentinels is not None or is_ours:
-        return (
-            "Sentinel manages this server: do not promote it by hand. Connect clients through the "
-            "sentinels; if no failover follows, run this command with a sentinel's address"
+        return steps(
+            (
+                "connect your clients through the sentinels. Sentinel manages this server, so "
+                "do not promote it manually"
+            ),
+            "if no failover happens, run this command again with the address of a sentinel",
         )
     if facts.is_watched is None:
-        return (
-            "connect clients to the master. If that is gone, let the provider, operator or "
-            "Sentinel that manages this server promote it: whether one does is not visible"
+        return steps(
+            "connect your clients to the master",
+            (
+                "if the master is gone, let the provider, operator or Sentinel that manages "
+                "this server promote it. Sturdis cannot see whether the server is managed"
+            ),
         )
-    provider = "on a managed service, fail over in its console. " if hidden_settings(facts) else ""
-    return (
-        f"{provider}if the master still runs, connect clients to it. Only if it is gone for good, "
-        "and no Sentinel or operator manages this server:\n"
-        f"{facts.commands.redis('replicaof', 'no', 'one')}    makes it a master. If the old one "
-        "still runs, there are two masters, and the jobs of one get lost\n"
-        "then remove any `replicaof` from its configuration. If none of you set it, an intruder "
-        "may have: close the port, and set a password"
+    return steps(
+        "on a managed service, start a failover in the provider's console"
+        if hidden_settings(facts)
+        else "",
+        "if the master is still running, connect your clients to it",
+        step(
+            (
+                "only if the master is gone permanently, and no Sentinel or operator manages "
+                "this server, promote this server. If the old master is still running, you get "
+                "two masters and lose the jobs on one of them"
+            ),
+            facts.commands.redis("replicaof", "no", "one"),
+        ),
+        "then remove any `replicaof` from the server's configuration",
+        (
+            "if nobody on your team set up this replication, an attacker may have. Block "
+            "outside access to the port, and set a password"
+        ),
     )
 
 
@@ -275,12 +373,11 @@ CAUSES: Mapping[str, Sequence[str]] = {
 """For each error reply, the checks that can find its cause. The first that fails is cited."""
 
 _ERROR = re.compile(rf"(?:^|: |with )({'|'.join(CAUSES)})[ :]")
-_SEE = re.compile(r"see [a-z.]+")
 _SEND_COMMANDS = ("ping", "roundtrip", "bullmq.job")
 
 
 def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Return the findings, with "see CHECK" as the advice of those that another one causes."""
+    """Return the findings, with a `cause` and the advice "see CHECK" on those that have one."""
     failing = {finding.check for finding in findings if finding.verdict is Verdict.FAIL}
     causes: dict[str, str] = {}
     for finding in findings:
@@ -298,18 +395,20 @@ def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
         if cause != finding.check:
             causes[finding.check] = cause
     return tuple(
-        replace(finding, do=f"see {causes[finding.check]}") if finding.check in causes else finding
+        replace(finding, do=f"see {causes[finding.check]}", cause=causes[finding.check])
+        if finding.check in causes
+        else finding
         for finding in findings
     )
 
 
-PAUSED = Unseen("not tried: writes are paused")
+PAUSED = Unseen("not tested, because writes are paused")
 """The result of a write test that was skipped because it would hang during a pause."""
 
 
 def is_repeat(finding: Finding) -> bool:
     """Return whether a finding only points to another one."""
-    return _SEE.fullmatch(finding.do) is not None
+    return bool(finding.cause)
 
 
 def without_causes(reasons: Sequence[Unseen], facts: ServerFacts) -> list[Unseen]:

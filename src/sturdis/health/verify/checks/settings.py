@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
+from sturdis.health.verify.checks.advice import show_setting, step, steps
 from sturdis.health.verify.checks.check import (
     Judgement,
     UndecidedError,
@@ -37,7 +38,7 @@ SWITCHED = {"0": "no", "1": "yes"}
 """Maps INFO's `aof_enabled` to the value of `appendonly`."""
 
 WHERE_MANAGED = (
-    "where the server is managed: its provider's console or parameter group, or its redis.conf"
+    "in the provider's console or parameter group, or in redis.conf if you host the server yourself"
 )
 
 SETS_SEVERAL = 7
@@ -90,7 +91,7 @@ def setting(facts: ServerFacts, name: str) -> str:
         return value
     if reason := hidden_settings(facts):
         raise UndecidedError(unknown(f"{name}: {reason}", f"look up {name} {where_managed(facts)}"))
-    do = facts.commands.redis("config", "get", name)
+    do = show_setting(facts, name)
     if isinstance(facts.config, Unseen):
         raise UndecidedError(unknown(f"{name}: {facts.config.reason}", do))
     lacks = not_applicable if is_dragonfly(facts) else unknown
@@ -127,7 +128,7 @@ def change(facts: ServerFacts, values: Mapping[str, str]) -> str:
     if is_dragonfly(facts):
         return _change_flags(facts, values)
     if facts.slots is not None:
-        return f"{_change_here(facts, values)}\nthen the same on its replicas"
+        return steps(_change_here(facts, values), "then do the same on this master's replicas")
     return _change_here(facts, values)
 
 
@@ -141,33 +142,56 @@ FLAGS = {
 
 def _change_flags(facts: ServerFacts, values: Mapping[str, str]) -> str:
     flags = " ".join(FLAGS.get(name, name).format(value) for name, value in values.items())
-    return f"start it with {flags}. {SAVE_FIRST.format(save=facts.commands.redis('save'))}"
+    return steps(
+        f"restart Dragonfly with {flags}", SAVE_FIRST.format(save=facts.commands.redis("save"))
+    )
 
 
-SAVE_FIRST = "Before it is restarted, {save}    must say OK: it has no append-only file"
+SAVE_FIRST = step(
+    (
+        "Dragonfly has no append-only file, so take a snapshot before you restart it. The reply "
+        "must be OK"
+    ),
+    "{save}",
+)
 """Advice before restarting Dragonfly, which loses all writes since its last snapshot."""
 
 
 def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
     """Return how to change settings of this server alone."""
     command = _set(facts, values)
+    set_now = step(f"set {' and '.join(values)} on the running server", command)
     if has_our_file(facts):
-        return command
+        return set_now
     if "appendonly" in values:
         if shares_files(facts):
-            return "persistence.folder comes first: turning it on replaces files that another uses"
+            return (
+                "give this server its own data directory first (see persistence.folder). "
+                "Turning on the append-only file now would overwrite files that another server "
+                "uses"
+            )
         if owners := [other.name for other in neighbours(facts) if other.shares_only_aof]:
             migrate = facts.commands.sturdis("migrate", "--from", facts.address, "--to", "ADDRESS")
-            return (
-                f"turning it on here would replace the append-only file of {owners[0]}. Start a "
-                "new server with `appendonly yes` in a folder of its own; then\n"
-                f"{migrate}    moves all jobs there"
+            return steps(
+                (
+                    "do not turn it on for this server, because that would overwrite the "
+                    f"append-only file of {owners[0]}"
+                ),
+                step(
+                    (
+                        "start a new server with `appendonly yes` and its own data directory, "
+                        "then move all jobs there"
+                    ),
+                    migrate,
+                ),
             )
         if not _is_folder_here(facts):
             return _turn_on_by_hand(facts, command)
         switch_on = facts.commands.sturdis("doctor", "--append-only")
-        return f"{switch_on}    turns it on without a restart; it first backs up old data files"
-    return f"{command}\n{how_to_keep(facts, values)}"
+        return step(
+            "turn it on without a restart. This backs up any old data files first", switch_on
+        )
+    return steps(set_now, how_to_keep(facts, values))
 
 
 def _is_folder_here(facts: ServerFacts) -> bool:
@@ -180,7 +204,8 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
         return (
-            f"its folder was deleted: move the jobs to a new server, as `{sturdis()} migrate` does"
+            f"move the jobs to a new server with `{sturdis()} migrate`, because this server's "
+            "data directory was deleted"
         )
     file = config.get("appenddirname") or config.get("appendfilename", "appendonly.aof")
     names = shell_command(file, config.get("dbfilename", "dump.rdb"))
@@ -188,12 +213,26 @@ def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
         f"{shell_command('cd', config.get('dir', 'DIR'))} && for f in {names}; do "
         'test ! -e "$f" || test -e "$f.copy" || cp -a "$f" "$f.copy"; done'
     )
-    return (
-        "turn it on without a restart. First back up old data files, in its container (docker exec "
-        f"-it NAME sh) or on its machine:\n`{keep}`\n"
-        f"{facts.commands.redis('bgsave')}    takes a snapshot, in case the next step crashes\n"
-        f"{command}\n"
-        f"{facts.commands.sturdis('verify')}    says how to keep it on; do not restart until then"
+    return steps(
+        step(
+            (
+                "turn it on without a restart. First back up any old data files, on the "
+                "server's machine or in its container (docker exec -it NAME sh)"
+            ),
+            keep,
+        ),
+        step(
+            "take a snapshot, in case the server crashes during the next step",
+            facts.commands.redis("bgsave"),
+        ),
+        step("turn on the append-only file", command),
+        step(
+            (
+                "do not restart the server yet. Run the checks again to see how to make the "
+                "change permanent"
+            ),
+            facts.commands.sturdis("verify"),
+        ),
     )
 
 
@@ -244,26 +283,30 @@ def _change_at(provider: Provider, values: Mapping[str, str]) -> str:
         "maxmemory": provider.larger_plan,
         "maxmemory-policy": provider.no_eviction,
     }
-    steps = [offers[name] for name in values if name in offers]
+    fixes = [offers[name] for name in values if name in offers]
     if others := {name: value for name, value in values.items() if name not in offers}:
-        step = f"set {_lines(others)} {provider.settings}, as far as it is offered there"
-        steps.append(may_empty(step))
-    return "\n".join(dict.fromkeys(steps))
+        fixes.append(may_empty(f"set {_lines(others)} {provider.settings}, if your plan allows it"))
+    return steps(*dict.fromkeys(fixes))
 
 
 def _change_elsewhere(values: Mapping[str, str]) -> str:
     if "appendonly" in values:
-        step = "turn on persistence where the server is managed, such as its provider's console"
-        return (
-            f"{may_empty(step)}. Do not just add `appendonly yes` to the redis.conf of a server of "
-            "your own: it would start empty. Allow CONFIG there first"
+        return steps(
+            may_empty(
+                "turn on persistence where the server is managed, such as in the provider's console"
+            ),
+            (
+                "if you host the server yourself, allow the CONFIG command first. Do not just "
+                "add `appendonly yes` to redis.conf, because the server would start empty"
+            ),
         )
     return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
 
 
 def _lines(values: Mapping[str, str], before: str = "") -> str:
     lines = (shell_command(f"{before}{name}", value) for name, value in _with_units(values).items())
-    return ", ".join(f"`{line}`" for line in lines)
+    *others, last = (f"`{line}`" for line in lines)
+    return f"{', '.join(others)} and {last}" if others else last
 
 
 def _with_units(values: Mapping[str, str]) -> Mapping[str, str]:
@@ -281,7 +324,8 @@ def round_limit(size: int) -> int:
 
 
 AFTER_A_RESTART = (
-    "If it has restarted in the meantime, run verify first: it would load an outdated file"
+    "if the server has restarted in the meantime, run `verify` again first. Otherwise the server "
+    "would load an outdated append-only file"
 )
 
 
@@ -311,46 +355,56 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
     if chart := CHARTS.get(file):
         return restarting(
             facts,
-            f"before the next restart, also set {lines} in the values of the chart ({chart.name}: "
-            f"{chart.where}), or in the file that is mounted as {file}",
+            (
+                f"before the next restart, also set {lines} in the Helm values ({chart.where} in "
+                "the "
+                f"{chart.name} chart), or in the file mounted at {file}"
+            ),
         )
-    warning = f". {AFTER_A_RESTART}" if "appendonly" in values else ""
+    warning = AFTER_A_RESTART if "appendonly" in values else ""
     if provider := facts.provider:
-        step = (
-            f"before the next restart, also put {_lines(values, before='--')} {provider.settings}"
+        keep = (
+            f"before the next restart, also add {_lines(values, before='--')} {provider.settings}"
         )
         if "appendonly" in values:
-            step += f", and keep the data folder on a {provider.name} volume"
-        return may_empty(step) + warning
+            keep += f", and keep the data directory on a {provider.name} volume"
+        return steps(may_empty(keep), warning)
     if not file:
-        return _keep_in_command(facts, values, is_container=info.get("process_id") == "1") + warning
+        is_container = info.get("process_id") == "1"
+        return steps(_keep_in_command(facts, values, is_container=is_container), warning)
     if others := [neighbour.name for neighbour in neighbours(facts) if neighbour.reads_config]:
         return (
-            f"give this server a configuration file of its own, with {lines}: {others[0]} reads "
-            f"{file} too, and would start empty with `appendonly yes`"
+            f"give this server its own configuration file, with {lines}. Another server "
+            f"({others[0]}) also reads {file}, and would start empty with `appendonly yes`"
         )
-    where = f"before the next restart, also set {lines} in {file}, or where that file is made"
+    keep = (
+        f"before the next restart, also set {lines} in {file}, or in whatever generates that file"
+    )
     if "appendonly" not in values:
-        return where
-    return (
-        f"{where}; but not if another server reads that, too, even one that is stopped: without an "
-        f"append-only file it would start empty. {AFTER_A_RESTART}"
+        return keep
+    return steps(
+        keep,
+        (
+            "do not do this if another server reads the same file, even if that server is "
+            "stopped. Without an append-only file of its own, it would start empty"
+        ),
+        warning,
     )
 
 
 def _keep_in_command(facts: ServerFacts, values: Mapping[str, str], *, is_container: bool) -> str:
     where = "the command that starts the server"
     if is_container:
-        where = "the container's command (Compose: command, bitnami: commonConfiguration)"
-    step = (
+        where = "the container's command (`command` in Compose, `commonConfiguration` in Bitnami)"
+    keep = (
         f"before the next restart, also add {_lines(values, before='--')} to {where}, along with "
         "any other settings you changed"
     )
     if not is_container:
-        return step
+        return keep
     if "appendonly" in values:
-        step += ", and keep its data folder on a volume"
-    return restarting(facts, step)  # changing the command recreates the container
+        keep += ", and keep the data directory on a volume"
+    return restarting(facts, keep)  # changing the command recreates the container
 
 
 def wrote_snapshot(info: Mapping[str, str]) -> bool:
@@ -424,14 +478,22 @@ def limit_memory(facts: ServerFacts, wanted: int) -> str:
         host_memory = replies.number(facts.seen_info, "total_system_memory")
         if facts.has_spec or 0 < usable_memory(facts) < host_memory:
             return change(facts, {"maxmemory": str(wanted)} | policy)
-        return (
-            f"choose a SIZE in mb or gb: well above the {human_bytes(used)} in use, so that your "
-            f"largest backlog fits, and at most {MAXMEMORY_PERCENT}% of the memory that you can "
-            f"spare for this server\n{change(facts, {'maxmemory': 'SIZE'} | policy)}"
+        return steps(
+            (
+                "choose a SIZE, such as 512mb or 2gb. It should be well above the "
+                f"{human_bytes(used)} in use, so that your largest backlog fits, and at most "
+                f"{MAXMEMORY_PERCENT}% of the memory available to this server"
+            ),
+            change(facts, {"maxmemory": "SIZE"} | policy),
         )
-    grow = restarting(facts, "give the server more memory first")
-    return (
-        f"{grow}, or delete what nobody needs: {human_bytes(used)} are in use, too much for a "
-        f"maxmemory of {human_bytes(wanted)}. A lower limit than the data would refuse writes or "
-        "evict keys"
+    return steps(
+        (
+            "first delete data that you no longer need, or "
+            f"{restarting(facts, 'give the server more memory')}"
+        ),
+        (
+            f"the server uses {human_bytes(used)}, which is too much for a maxmemory of "
+            f"{human_bytes(wanted)}. With a limit below the size of its data, it would reject "
+            "writes or evict keys"
+        ),
     )

@@ -1,0 +1,23 @@
+"""Decides which failed checks show that the server can lose jobs that it has accepted."""
+
+from sturdis.model import replies
+from sturdis.model.facts import Restarted, ServerFacts
+
+_ALWAYS = frozenset(
+    {
+        "persistence.appendfsync", "persistence.appendonly", "persistence.folder",
+        "persistence.loaded", "sentinel.master",
+    }
+)  # fmt: skip
+
+
+def implies_loss(check: str, facts: ServerFacts) -> bool:
+    """Return whether the failure of a check means data loss, and not only an outage."""
+    if check == "persistence.restart":  # it also fails if the restart is refused
+        return isinstance(facts.restarted, Restarted)
+    if check == "memory.policy":
+        # Nothing is evicted without a limit, and volatile-* policies take locks but spare jobs.
+        info = facts.seen_info
+        is_limited = replies.number(info, "maxmemory") > 0
+        return is_limited and info.get("maxmemory_policy", "").startswith("allkeys-")
+    return check in _ALWAYS
