@@ -319,6 +319,9 @@ LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 LINES_SHOWN = 12
 """Lines of a text's difference that are shown; further ones are counted."""
 
+CONTEXT_CHARACTERS = 24
+"""How much of two long values is shown before their first difference."""
+
 SECRET_KIND = re.compile(
     r"pass|auth|secret|token|credential|--user\b|^\s*user\b|rename-command|://[^/\s]*@",
     re.IGNORECASE,
@@ -403,7 +406,21 @@ def _change(path: str, before: Any, after: Any, *, foreign: bool) -> Change:
     harmless = HARMLESS if path.startswith("spec.template") else frozenset()
     shown = _masked(before, key, harmless) if is_masked else before
     old = OF_OTHERS if is_masked and isinstance(before, str) and shown != before else None
-    return Change(path, old or _readable(shown, path), _readable(after, path))
+    old, new = old or _readable(shown, path), _readable(after, path)
+    if old == new != HIDDEN:  # both were cut before they differ
+        old, new = _from_first_difference(_one_line(shown), _one_line(after))
+    return Change(path, old, new)
+
+
+def _from_first_difference(before: str, after: str) -> tuple[str, str]:
+    """Return excerpts of two texts that begin a few words before their first difference."""
+    pairs = enumerate(zip_longest(before, after))
+    first = next((index for index, (old, new) in pairs if old != new), 0)
+    earliest = max(0, first - CONTEXT_CHARACTERS)
+    space = before.find(" ", earliest, first) if earliest else -1
+    start = max(earliest, space + 1)
+    ellipsis = "…" if start else ""
+    return shortened(ellipsis + before[start:]), shortened(ellipsis + after[start:])
 
 
 def _masked(value: Any, key: str, harmless: Collection[str]) -> Any:
