@@ -1,4 +1,4 @@
-"""Finds out why a deployment in a cluster does not serve, and what to do about it."""
+"""Finds out why a deployment in a cluster is not ready, and what to do about it."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from sturdis.model import servers
 from sturdis.model.commands import Commands
 from sturdis.model.manifests import Manifest, claims_of
-from sturdis.model.render import metadata
+from sturdis.model.render import metadata, workload
 from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted
 
@@ -28,6 +28,31 @@ OURS = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
 WHY = re.compile(r"^(?:why: +|  Reason: )(?P<text>.*)$", re.MULTILINE)
 DO = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
 """The parts of an error in a pod's log: from its scripts (`why:`, `do:`), or from Sturdis."""
+
+REPAIR_GUIDE = "see docs/repair.md#on-kubernetes"
+
+REPAIR_IN_SCRIPTS = re.compile(r"sturdis repair \(docs/repair\.md,? on Kubernetes\)")
+"""How the pod's scripts refer to the repair. It would be taken for a command with arguments."""
+
+OFFLINE_IN_SCRIPTS = re.compile(
+    r": (kubectl .* --replicas 0), mount its claim (\S+) in a pod of your own, and scale to (\d+) "
+    r"afterwards"
+)
+"""How the pod's scripts end advice that needs access to the volume."""
+
+OFFLINE = (
+    r"\nTo work on the files, first stop the server:\n  \1\n"
+    r"Then mount PVC \2 in a separate pod. When you are done, scale the StatefulSet back to \3"
+)
+
+BAD_END = re.compile(r"(?:Bad file format|Unexpected end of file) reading the append only file")
+"""What a server logs for a torn or zero-filled end, and also for damage in the middle."""
+
+AUTOMATIC_REPAIR = (
+    "if the server stopped because of a crash or a power failure, the file may only end in an "
+    "incomplete write or in zero bytes. `profile: full` repairs that automatically at startup, and "
+    "leaves a file with any other damage unchanged. Set it in sturdis.yaml, and deploy the change"
+)
 
 KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
     (
@@ -48,9 +73,8 @@ KNOWN_LINES: tuple[tuple[str, LogMeaning], ...] = (
         LogMeaning(
             "the append-only file is damaged",
             (
-                f"recover as much as possible with `{sturdis()} repair` (see the Kubernetes "
-                "section of docs/repair.md). Do not use redis-check-aof --fix, which deletes "
-                "everything after the damage"
+                f"recover as much as possible with `{sturdis()} repair` ({REPAIR_GUIDE}). Do not "
+                "use `redis-check-aof --fix`, which deletes everything after the damage"
             ),
         ),
     ),
@@ -119,12 +143,17 @@ def log_meaning(log: str) -> LogMeaning | None:
         what = script_errors[-1]["what"]
         return LogMeaning(
             f"{what}: {why['text']}" if why else what,
-            do["text"].replace("\n  ", "\n").strip("\n")
+            _logged_advice(do["text"])
             if do
             else f"check the deployment for details:\n  {sturdis()} verify",
             is_complete=True,
         )
     return next((meaning for line, meaning in KNOWN_LINES if re.search(line, log)), None)
+
+
+def _logged_advice(text: str) -> str:
+    advice = OFFLINE_IN_SCRIPTS.sub(OFFLINE, text.replace("\n  ", "\n").strip("\n"))
+    return REPAIR_IN_SCRIPTS.sub(lambda _: f"`{sturdis()} repair` ({REPAIR_GUIDE})", advice)
 
 
 NOT_PULLED = ("ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull")
@@ -505,7 +534,7 @@ def _crash(
         return Trouble(
             f"memory {name}",
             f"container {name} was killed because it ran out of memory{times}",
-            "it reached its memory limit (OOMKilled)",
+            "the container reached its memory limit (OOMKilled)",
             "increase memory.limit in sturdis.yaml, or lower memory.maxmemory",
         )
     meaning = log_meaning(log)
@@ -513,11 +542,14 @@ def _crash(
     what = f"container {name} exited with code {code}{times}"
     if meaning is not None:
         why = f"{meaning.why}\n{lines}" if lines and not meaning.is_complete else meaning.why
-        return Trouble(f"crash {name}", what, why, meaning.do)
+        do = meaning.do
+        if BAD_END.search(lines) and not meaning.is_complete and not workload.has_start_script(pod):
+            do = f"{AUTOMATIC_REPAIR}\nOtherwise, {do}"
+        return Trouble(f"crash {name}", what, why, do)
     if code == KILLED:
-        lines = lines or "it was killed because a probe failed or the node ran out of memory"
+        lines = lines or "the container was killed by a failed probe, or the node ran out of memory"
     return Trouble(
-        f"crash {name}", what, lines or ended.get("reason", "its log is empty"),
+        f"crash {name}", what, lines or ended.get("reason", "the container's log is empty"),
         "read the log of the crashed container:\n  "
         + commands.kubectl("logs", pod["metadata"]["name"], "-c", name, "--previous"),
     )  # fmt: skip
