@@ -7,12 +7,13 @@ from typing import TYPE_CHECKING
 
 from sturdis.access import system
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.bullmq.text import escaped
-from sturdis.text.units import printable
+from sturdis.text.units import counted, printable
 
 if TYPE_CHECKING:
     from sturdis.health.doctor.mend.copies import Compared
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 SHOWN = 10
-"""Most jobs or keys of a copy that are named; --json has all."""
+"""Maximum number of jobs or keys that are listed for a copy; --json has all."""
 
 
 def compare(
@@ -36,7 +37,6 @@ def compare(
     system.require_posix("comparing copies")
     from sturdis.access.local.temporary import temporary_folder
     from sturdis.access.reach.server import reach
-    from sturdis.health.doctor.members import PUT_BACK
     from sturdis.health.doctor.mend import copies
 
     paths, results = copies.find(folder), []
@@ -45,12 +45,12 @@ def compare(
         announce(output, server)
         for path in paths:
             with (
-                spinner(f"comparing {path}"),
+                spinner(f"Comparing {path} with the master"),
                 temporary_folder("copy") as work,
                 server.link() as master,
             ):
                 results.append(copies.compare(path, master, work))
-            output.text(_text(results[-1]), err=output.json)
+            output.text(_text(results[-1]) + "\n", err=output.json)
     redundant = [result.path for result in results if result.is_redundant]
     removed = [path for path in redundant if copies.is_kept_by(server, path)]
     if dry_run:
@@ -59,18 +59,14 @@ def compare(
         again = server.commands.sturdis("doctor", "--copies", str(folder), "--yes")
         question = "Delete the copies whose data is all on the master?"
         do = f"to delete them without being asked, run:\n  {again}"
-        cli_output.ask(question, yes=yes, refused="nothing was removed", do=do)
+        cli_output.ask(question, yes=yes, refused="nothing was deleted", do=do)
     for path in removed:
         copies.remove(path)
     if output.json:
         values = [_values(result) | {"removed": result.path in removed} for result in results]
         output.value({"target": server.name, "dry_run": dry_run, "copies": values})
     else:
-        output.text(f"removed {len(removed)} of {len(results)} kept copies")
-        if any(result.jobs for result in results):
-            output.text(
-                f"those jobs may have run and been removed since; to put them back: {PUT_BACK}"
-            )
+        output.text(_summary(results, len(removed), dry_run=dry_run))
     return OK if all(result.is_redundant for result in results) else CHECK_FAILED
 
 
@@ -98,20 +94,46 @@ def _without_dotenv(request: "TargetRequest | ClusterRequest") -> "TargetRequest
     return replace(request, on_dotenv=None) if isinstance(request, TargetRequest) else request
 
 
+def _summary(results: Sequence["Compared"], removed: int, *, dry_run: bool) -> str:
+    from sturdis.health.doctor.members import PUT_BACK
+
+    compared = counted(len(results), "saved copy", "saved copies")
+    outcome = f"Compared {compared}, and deleted {removed or 'nothing'}"
+    missing = (
+        "Jobs that are missing from the master may have been processed and removed since the "
+        f"failover. To restore them, see {PUT_BACK}"
+    )
+    return screen.lines(
+        screen.DRY_RUN
+        if dry_run
+        else screen.headline(outcome if results else "No saved copies found"),
+        screen.paragraph(missing) if any(result.jobs for result in results) else "",
+    )
+
+
 def _text(copy: "Compared") -> str:
+    path = escaped(str(copy.path))
     if copy.is_redundant:
-        return f"{copy.path} holds nothing more than the master"
-    lines = [f"{copy.path} stays"]
+        return screen.headline(f"The master has all the data in {path}", "green")
+    title, details = f"{path} could not be fully compared with the master", ""
     if copy.jobs:
-        jobs = [f"{job.queue} {job.id} ({job.state})" for job in copy.jobs]
-        lines.append(f"jobs that only it has: {_first_names(jobs)}")
+        title = f"{path} has {counted(len(copy.jobs), 'job')} that the master does not have"
+        rows = [
+            (str(job.queue), printable(escaped(job.id)), job.state) for job in copy.jobs[:SHOWN]
+        ]
+        details = screen.table(("queue", "id", "state"), rows, indent=screen.INDENT)
     elif copy.keys:
-        lines.append(f"keys that differ on the master: {_first_names(_keys(copy))}")
-    if copy.unknown:
-        lines.append(f"unknown: {copy.unknown}")
-    return "\n  ".join(map(escaped, lines))
-
-
-def _first_names(names: Sequence[str]) -> str:
-    more = f", and {len(names) - SHOWN:,} more" if len(names) > SHOWN else ""
-    return ", ".join(map(printable, names[:SHOWN])) + more
+        keys = counted(len(copy.keys), "key that differs", "keys that differ")
+        title = f"{path} has {keys} from the master"
+        details = screen.bullets(map(printable, _keys(copy)[:SHOWN]))
+    more = len((copy.jobs or copy.keys)[SHOWN:])
+    remarks = (
+        f"Not shown: {more:,} more. Use --json to list all of them." if more else "",
+        f"The comparison is incomplete: {escaped(copy.unknown)}" if copy.unknown else "",
+        "This copy will not be deleted.",
+    )
+    return screen.lines(
+        screen.headline(title, "yellow"),
+        details,
+        *(screen.paragraph(remark, screen.INDENT) for remark in remarks),
+    )

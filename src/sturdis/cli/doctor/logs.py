@@ -8,6 +8,7 @@ from io import BufferedReader
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.ignore import with_spec
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import spinner
@@ -39,17 +40,17 @@ def diagnose(
     from sturdis.model.target import TargetRequest
 
     if isinstance(request, TargetRequest) and request.dotenv:
-        again = f"{sturdis()} doctor ADDRESS --logs FILE"
-        output.aside(f"note: --logs does not use {request.dotenv}; to name a server: {again}")
+        purpose = f"Note: --logs ignores {request.dotenv}. To check a server too, pass its address:"
+        output.aside(screen.suggestion(purpose, f"{sturdis()} doctor ADDRESS --logs FILE"))
         request = replace(request, dotenv=None)
     rules = with_spec(output, ignore, spec)
     paths = list(dict.fromkeys(paths))
     title = f"the log{'s' if paths[1:] else ''} {listed([_name(path) for path in paths], 3)}"
     if paths == [STANDARD_INPUT]:
         title = "the log on standard input"
-    doing = "reading the log to its end"
+    doing = "Reading the log"
     if STANDARD_INPUT in paths and is_terminal(sys.stdin):
-        output.aside("paste the log, then press Enter and Ctrl-D")
+        output.aside("Paste the log, then press Enter and Ctrl-D.")
         doing = ""
     with spinner(doing):
         return run.examine(
@@ -91,6 +92,6 @@ def _opened(path: str, label: str) -> BufferedReader:
             "usage",
             f"cannot read {label} passed to --logs",
             why=error.strerror or "the file cannot be opened",
-            do=f"name a file, or pipe the log in: docker compose logs | {sturdis()} doctor --logs "
-            "-",
+            do="pass the path of a log file, or pipe the log to standard input:\n"
+            f"  docker compose logs | {sturdis()} doctor --logs -",
         ) from error

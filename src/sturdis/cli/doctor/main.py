@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.doctor import copies as doctor_copies
+from sturdis.cli.doctor import kubernetes as doctor_kubernetes
 from sturdis.cli.doctor import logs as doctor_logs
 from sturdis.cli.doctor import mend as doctor_mend
-from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.expect import expect_option, stated, warn_of_misspelled
 from sturdis.cli.shared.ignore import ignore_option, warn_of_unused, with_spec
 from sturdis.cli.shared.options import (
@@ -28,14 +28,12 @@ from sturdis.cli.shared.options import (
     yes_option,
 )
 from sturdis.cli.shared.output import Output
-from sturdis.cli.shared.progress import WaitingLine, spinner
+from sturdis.cli.shared.progress import spinner
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.errors import OK, UsageError
+from sturdis.errors import UsageError
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from sturdis.health.doctor.judge.nodes import NodeOffPlan
-    from sturdis.health.doctor.run import MovedPod
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
 
@@ -142,11 +140,15 @@ def command(
     spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
     request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
     if node_is_off is not None:
-        return _declare_off(output, _cluster(request), spec, node_is_off, yes=yes, dry_run=dry_run)
+        return doctor_kubernetes.declare_off(
+            output, request, spec, node_is_off, yes=yes, dry_run=dry_run
+        )
     if node_returned is not None:
-        return _declare_returned(output, _cluster(request), spec, node_returned, dry_run=dry_run)
+        return doctor_kubernetes.declare_returned(
+            output, request, spec, node_returned, dry_run=dry_run
+        )
     if promote is not None:
-        return _promote(output, _cluster(request), spec, promote, dry_run=dry_run)
+        return doctor_kubernetes.promote(output, request, spec, promote, dry_run=dry_run)
     if copies is not None:
         return doctor_copies.compare(output, request, spec, copies, yes=yes, dry_run=dry_run)
     if append_only or heal or free_memory:
@@ -195,7 +197,7 @@ def _examine(
         examine = partial(
             run.doctor, request, spec, data=data, store=archive, ignore=rules, expect=expect
         )
-        with spinner("looking; this takes a few seconds"):
+        with spinner("Checking (this takes a few seconds)"):
             if html is None:
                 result = examine()
             else:
@@ -207,7 +209,7 @@ def _examine(
     status = diagnoses.show(output, result, verbose=verbose, now=now)
     if html is not None:  # last, so that a page that cannot be written does not hide the answer
         files.write_whole(html, page)
-        output.aside(f"wrote {html}")
+        output.aside(f"Saved the report to {html}")
     return status
 
 
@@ -285,132 +287,3 @@ def _no_server() -> "TargetRequest":
     from sturdis.model.target import TargetRequest
 
     return TargetRequest()
-
-
-def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
-    """Return the request if it names a Kubernetes cluster.
-
-    Raises:
-        UsageError: `usage`: none is named.
-    """
-    from sturdis.model.target import ClusterRequest
-
-    if isinstance(request, ClusterRequest):
-        return request
-    raise UsageError(
-        "usage",
-        "this option requires --context",
-        why="nodes and pods belong to a Kubernetes cluster, and no cluster was selected",
-        do="add --context CONTEXT. To list your contexts, run:\n  kubectl config get-contexts",
-    )
-
-
-def _declare_off(
-    output: Output,
-    request: "ClusterRequest",
-    spec: "Spec | None",
-    node: str,
-    *,
-    yes: bool,
-    dry_run: bool,
-) -> int:
-    from sturdis.health.doctor import run
-
-    line, agreed_plans = WaitingLine(output), []
-
-    def agree(plan: "NodeOffPlan") -> None:
-        _agree(output, plan, yes=yes or dry_run)
-        agreed_plans.append(plan)
-        if dry_run:
-            raise run.PlanOnly
-
-    try:
-        moved = run.declare_off(
-            request, spec, node=node, agree=agree, waiting=line.show,
-            done=lambda step: output.aside(f"done      {step}"),
-        )  # fmt: skip
-    except run.PlanOnly:
-        return doctor_mend.report_dry_run(output, agreed_plans[0].target, [str(agreed_plans[0])])
-    except KeyboardInterrupt:
-        line.end()
-        for plan in agreed_plans:
-            output.aside(f"completed steps are kept; to continue from there: {plan.again}")
-        raise
-    finally:
-        line.end()
-    commands = moved.declared.commands
-    undo_command = commands.sturdis("doctor", "--node-returned", node)
-    if output.json:
-        output.value(_moved(moved) | {"next": undo_command})
-    else:
-        clients = f"clients  {moved.declared.clients}\n" if moved.declared.clients else ""
-        output.text(
-            f"serves   on {moved.node}, after {moved.seconds:.1f}s\n{clients}"
-            f"taint    stays on {node} until it is back; then {undo_command}\n"
-            f"next     {commands.sturdis('doctor')}"
-        )
-    return OK
-
-
-def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
-    """Print the plan, and ask the user to confirm that the node is off.
-
-    Raises:
-        UsageError: `usage.not_agreed`.
-    """
-    for warning in plan.warnings:
-        output.warning(warning)
-    output.text(str(plan), err=True)
-    cli_output.ask(
-        f"Have you checked that {plan.node} is powered off?",
-        yes=yes,
-        refused=f"node {plan.node} was not marked as powered off",
-        do=f"check that the node is powered off, and then run:\n  {plan.again} --yes",
-    )
-
-
-def _declare_returned(
-    output: Output, request: "ClusterRequest", spec: "Spec | None", node: str, *, dry_run: bool
-) -> int:
-    from sturdis.health.doctor import run
-
-    changed = run.declare_returned(request, spec, node=node, dry_run=dry_run)
-    if dry_run and changed:
-        return _planned(output, request, f"doctor --node-returned removes the taint of node {node}")
-    if output.json:
-        output.value({"node": node, "changed": changed})
-    elif changed:
-        output.text(f"node {node} takes pods again; the pod stays where it is")
-    else:
-        output.text(f"nothing to change: node {node} is not declared off")
-    return OK
-
-
-def _promote(
-    output: Output, request: "ClusterRequest", spec: "Spec | None", pod: str, *, dry_run: bool
-) -> int:
-    from sturdis.health.doctor import run
-
-    run.promote(request, spec, pod=pod, dry_run=dry_run)
-    if dry_run:
-        return _planned(output, request, f"doctor --promote makes {pod} master")
-    if output.json:
-        output.value({"chosen": pod})
-    else:
-        output.text(f"{pod} becomes master within a minute; the others keep a copy of their data")
-    return OK
-
-
-def _planned(output: Output, request: "ClusterRequest", plan: str) -> int:
-    output.text(plan, err=True)
-    return doctor_mend.report_dry_run(output, request.context or "", [plan])
-
-
-def _moved(moved: "MovedPod") -> dict[str, object]:
-    return {
-        "node": moved.declared.node,
-        "target": moved.declared.target,
-        "serves_on": moved.node,
-        "seconds": round(moved.seconds, 3),
-        "restart_clients": bool(moved.declared.clients),
-    }

@@ -1,20 +1,22 @@
 """The options of `sturdis doctor` that change a server: --append-only, --heal, --free-memory."""
 
-from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
-from sturdis.cli.shared import progress
+from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import announce
 from sturdis.errors import CHECK_FAILED, OK
+from sturdis.text.units import counted, human_bytes
 
 if TYPE_CHECKING:
     from sturdis.access.reach.reached import Reached
     from sturdis.health.doctor.mend.append_only import SwitchOnPlan
     from sturdis.health.doctor.mend.cleanup import CleanupPlan, Freed
-    from sturdis.health.doctor.mend.heal import HealPlan
+    from sturdis.health.doctor.mend.heal import Healed, HealPlan
+    from sturdis.health.doctor.mend.switch_on import SwitchedOn
     from sturdis.model.bullmq.coverage import Coverage
     from sturdis.model.spec import Spec
     from sturdis.model.target import ClusterRequest, TargetRequest
@@ -69,7 +71,7 @@ class Change(ExitStack):
 
         if self._server and not self._is_announced:
             announce(self._output, self._server)
-        self._output.text(str(plan), err=True)
+        plans.show(self._output, plan.outline)
         if self._dry_run:
             from sturdis.health.doctor.run import PlanOnly
 
@@ -91,26 +93,17 @@ class Change(ExitStack):
     def only_planned(self) -> int:
         """Print the result of a dry run, and return the exit status."""
         target = self._server.name if self._server else ""
-        return report_dry_run(self._output, target, self.plans)
+        return plans.report_dry_run(self._output, target, self.plans)
 
-    def done(self, step: str, label: str = "") -> None:
+    def done(self, step: str) -> None:
         """Show and log a completed step."""
-        self._output.aside(f"{label}{step}")
-        self._steps.append(" ".join(step.split()))
+        plans.show_done(self._output, step)
+        self._steps.append(step)
         self._details["steps"] = self._steps
 
     def deleted(self, jobs: int, events: int) -> None:
         """Log how much was deleted so far."""
         self._details.update(jobs=jobs, events=events)
-
-
-def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
-    """Print that plans were only shown, and return the exit status."""
-    if output.json:
-        output.value({"target": target, "dry_run": True, "changed": False, "plans": list(plans)})
-    else:
-        output.text("dry run: nothing was changed")
-    return OK
 
 
 def switch_on(
@@ -151,14 +144,24 @@ def switch_on(
             }
         )
         return OK
-    for node in result.nodes or (result,):
-        if node.seconds:
-            output.text(f"on        all data is in {node.facts.place}, after {node.seconds:.1f}s")
-        else:
-            output.text(f"nothing to change: {node.facts.target} keeps an append-only file")
-    if result.seconds:
-        output.text(f"next      {result.next}\n            says how it stays on after a restart")
+    text = screen.lines(*map(_switched_on_text, result.nodes or (result,)))
+    lasting = "To see how to keep the append-only file enabled after a restart, run:"
+    output.text(
+        screen.sections(text, screen.suggestion(lasting, result.next) if result.seconds else "")
+    )
     return OK
+
+
+def _switched_on_text(node: "SwitchedOn") -> str:
+    target = node.facts.target
+    if not node.seconds:
+        return screen.headline(
+            f"Nothing to change: the append-only file is already enabled on {target}"
+        )
+    return screen.lines(
+        screen.headline(f"Enabled the append-only file on {target}", "green"),
+        screen.paragraph(f"All data was written to {node.facts.place} in {node.seconds:.1f}s."),
+    )
 
 
 def heal(
@@ -175,9 +178,8 @@ def heal(
     with Change(output, "heal", "--heal", yes=yes, dry_run=dry_run) as change:
         try:
             healed = run.heal(
-                request, spec, agree=change.agree, reached=change.reached,
-                done=lambda step: change.done(step, "done      "),
-            )  # fmt: skip
+                request, spec, agree=change.agree, reached=change.reached, done=change.done
+            )
         except run.PlanOnly:
             return change.only_planned()
     if output.json:
@@ -194,15 +196,17 @@ def heal(
             }
         )
         return OK
-    for node in healed.nodes or (healed,):
-        if node.steps:
-            output.text(
-                f"healed    {node.target} accepts writes; its append-only file is rewritten, after "
-                f"{node.seconds:.1f}s"
-            )
-        else:
-            output.text(f"nothing to heal: {node.target} accepts writes")
+    output.text(screen.lines(*map(_healed_text, healed.nodes or (healed,))))
     return OK
+
+
+def _healed_text(node: "Healed") -> str:
+    if not node.steps:
+        return screen.headline(f"Nothing to repair: {node.target} accepts writes")
+    return screen.lines(
+        screen.headline(f"Repaired the append-only file of {node.target}", "green"),
+        screen.paragraph(f"The server accepts writes. The repair took {node.seconds:.1f}s."),
+    )
 
 
 def free_memory(
@@ -234,9 +238,16 @@ def free_memory(
             }
         )
     else:
-        output.text("\n".join(map(_freed_text, freed.nodes or (freed,))))
+        text = screen.lines(*map(_freed_text, freed.nodes or (freed,)))
+        retention = (
+            "To keep memory from filling up again, set `removeOnComplete: { count: N }` on your "
+            "workers."
+        )
+        output.text(
+            screen.sections(text, screen.paragraph(retention) if freed.jobs or freed.events else "")
+        )
         if not freed.coverage.is_complete:
-            output.warning(f"there may be more queues: {freed.coverage}")
+            output.warning(f"some queues may have been missed: {freed.coverage}")
     return OK if all(node.after.is_low for node in freed.nodes or (freed,)) else CHECK_FAILED
 
 
@@ -251,12 +262,15 @@ def _freed_values(freed: "Freed") -> dict[str, object]:
 
 
 def _freed_text(freed: "Freed") -> str:
+    title, color = f"Nothing can be deleted safely from {freed.target}", "yellow"
+    usage = f"Memory usage is {freed.before}."
     if freed.jobs or freed.events:
-        return (
-            f"deleted   {freed.jobs} completed jobs and {freed.events} events of {freed.target}; "
-            f"{freed.after} are in use, {freed.before} before\n"
-            "next      set removeOnComplete: {count: N} in the workers, or memory fills again"
+        deleted = f"{counted(freed.jobs, 'completed job')} and {counted(freed.events, 'event')}"
+        title = f"Deleted {deleted} from {freed.target}"
+        color = "green" if freed.after.is_low else "yellow"
+        usage = (
+            f"Memory usage is now {freed.after}. Before, it was {human_bytes(freed.before.used)}."
         )
-    if freed.before.is_low:
-        return f"nothing to delete: {freed.target} uses {freed.before}"
-    return f"nothing of {freed.target} can be deleted safely; it uses {freed.before}"
+    elif freed.before.is_low:
+        title, color = f"Nothing to delete: the memory of {freed.target} is not full", "bold"
+    return screen.lines(screen.headline(title, color), screen.paragraph(usage))

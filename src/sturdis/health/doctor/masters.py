@@ -139,7 +139,7 @@ def mend_each(
         raise TargetError(
             "target.cluster",
             (f"{option} cannot reach all masters of {server.name}, so nothing was changed"),
-            why="; ".join(f"{name}: {why}" for name, why in server.unreached.items()),
+            why="\n".join(f"{name}: {why}" for name, why in server.unreached.items()),
             do="start the missing masters, or run this command on a machine that can reach "
             "every node. To list the nodes, run:\n"
             f"  {server.commands.redis('cluster', 'nodes')}",
@@ -155,7 +155,7 @@ def mend_each(
             errors.append(error)
     if errors:
         first = errors[0]
-        rest = "".join(f"; {error.what}" for error in errors[1:])
-        why = f"{first.why}{rest}; {len(results)} of {len(nodes)} nodes are done"
+        rest = "".join(f". Also, {error.what}" for error in errors[1:])
+        why = f"{first.why}{rest}. The change succeeded on {len(results)} of {len(nodes)} nodes"
         raise type(first)(first.code, first.what, why=why, do=first.do) from first
     return results

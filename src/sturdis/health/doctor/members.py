@@ -24,7 +24,7 @@ def examine(group: Path) -> Diagnoses:
     diagnoses = Diagnoses(str(group), (), unseen, notes)
     if _runs(group):  # files that are being replaced may look damaged, and no election is due
         return with_running(diagnoses, group)
-    copies = _copies(group, PLAIN, "once `up` runs, ")
+    copies = _copies(group, PLAIN, is_running=False)
     return diagnoses.plus(*_of_stopped(group, contents), notes=copies)
 
 
@@ -34,10 +34,10 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
         Diagnosis(
             "member.stopped",
             Severity.SERIOUS,
-            f"{name} does not run",
-            f"no process runs on {group / name}",
-            "the others go on, but one more failure stops the deployment",
-            "remove the cause that `up` printed; it tries again by itself",
+            f"{name} is not running",
+            f"no process is using {group / name}",
+            "The other members are still running, but one more failure takes the deployment down.",
+            "fix the error that `sturdis up` printed. It restarts the member automatically",
         )
         for name in members.stopped(group)
     ]
@@ -53,10 +53,10 @@ def _without_files(group: Path) -> Iterator[Diagnosis]:
             yield Diagnosis(
                 "member.unsaved",
                 Severity.SERIOUS,
-                f"{name} runs, but its append-only file was deleted",
+                f"{name} is running, but its append-only file was deleted",
                 f"{gone} is missing",
-                "it has the data in memory only, and loses it when it stops",
-                f"{member}    writes the files again; do not stop it before",
+                "This server's data exists only in memory, and is lost when the server stops.",
+                f"do not stop the server. Rewrite its append-only file from memory:\n  {member}",
             )
 
 
@@ -65,14 +65,17 @@ def _runs(group: Path) -> bool:
 
 
 def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]:
-    evidence = "; ".join(members.describe(contents).splitlines())
+    evidence = members.describe(contents)
     if election.elect(contents, None) is None:
         yield Diagnosis(
             "member.undecided",
             Severity.CRITICAL,
-            "it is not known which server has the newest data",
+            "cannot determine which server has the newest data",
             evidence,
-            "a server whose files cannot be trusted may have been further than the others",
+            (
+                "A server whose files are damaged or unreadable may have had newer data than the "
+                "others."
+            ),
             members.undecided(group, contents).do,
         )
         return
@@ -84,7 +87,10 @@ def _of_stopped(group: Path, contents: Sequence[Holding]) -> Iterator[Diagnosis]
                 Severity.SERIOUS,
                 f"the files of {name} are damaged",
                 evidence,
-                "they need no repair: another server becomes master, and these files are kept",
+                (
+                    "You do not need to repair them. Another server becomes the master, and the "
+                    "damaged files are kept."
+                ),
                 data_folder.group_start(group),
             )
 
@@ -96,9 +102,9 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
         yield Diagnosis(
             "member.foreign",
             Severity.SERIOUS,
-            f"{members.SERVERS[number]} has the data of another deployment",
+            f"{members.SERVERS[number]} has data from a different deployment",
             evidence,
-            "one of the other two becomes master, and these files are kept",
+            "One of the other two servers becomes the master. This server's files are kept.",
             start,
         )
     empty = [
@@ -112,20 +118,29 @@ def _lacking(group: Path, contents: Sequence[Holding], evidence: str) -> Iterato
             Severity.SERIOUS,
             f"there is no data in {' and '.join(empty)}",
             evidence,
-            "the next start copies what is left; later writes that only the missing files had are "
-            "lost then",
-            f"if the files were moved or are not mounted, put them back first; {start}",
+            (
+                "At the next start, the remaining data is copied to the empty servers. Any newer "
+                "writes that were only in the missing files are then lost."
+            ),
+            f"if the files were moved or are not mounted, put them back first\nThen {start}",
         )
 
 
-def _copies(group: Path, commands: Commands, when: str = "") -> Iterator[str]:
+def _copies(group: Path, commands: Commands, *, is_running: bool = True) -> Iterator[str]:
     copies = members.copies(group)
     yield from map(describe_copy, copies)
     if copies:
-        compare = commands.sturdis("doctor", "--copies", str(group))
-        yield f"{when}{compare}    names those jobs, and offers to remove the copies that have none"
+        first = "list" if is_running else "start the local server. Then list"
+        yield (
+            f"{first} the jobs that only the saved copies have. The command also offers to delete "
+            "copies that are no longer needed:\n"
+            f"  {commands.sturdis('doctor', '--copies', str(group))}"
+        )
 
 
 def describe_copy(path: str) -> str:
     """Return the note on an old AOF that was set aside before its server resynced."""
-    return f"{path} is a kept copy, and may have jobs that the master lacks: {PUT_BACK}"
+    return (
+        f"{path} is a copy saved during a failover. It may contain jobs that the master does not "
+        f"have (see {PUT_BACK})"
+    )

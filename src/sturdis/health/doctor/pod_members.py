@@ -63,17 +63,23 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
             folder = f"{name}-copy-{path.rpartition('/')[2]}"
             fetch = commands.kubectl("cp", "-c", pod.container, f"{name}:{path}", folder)
             compare = commands.sturdis("doctor", "--copies", folder)
-            copies += [describe_copy(f"{name}:{path}"), f"{fetch} && {compare}    names those jobs"]
+            copies.append(
+                f"{describe_copy(f'{name}:{path}')}. To list those jobs, download the copy and "
+                f"compare it with the master:\n  {fetch} && {compare}"
+            )
     candidates = _loadable(pods)
     if not candidates or any(pod.role == "master" for pod in pods.values()):
         return found.plus(notes=copies)
     best = max(candidates, key=lambda name: pods[name].holding.position)
-    why = "the pods are electing one, which takes up to a minute"
+    why = "The pods are electing a master, which takes up to a minute."
     if election.elect([pod.holding for pod in pods.values()], None) is None:
-        why = "a server that is missing or damaged may have been further than the others"
-    promote = f"{commands.sturdis('doctor', '--promote', best)}    or another pod"
-    do = f"wait, or bring back what is missing; or {promote}; the others' data is kept"
-    what, evidence = "no server is master", _describe(pods)
+        why = "A server that is missing or damaged may have had newer data than the others."
+    do = (
+        "wait for the election, or bring the missing pods back\n"
+        f"Alternatively, choose a master yourself, such as {best}. The other pods' data is kept:\n"
+        f"  {commands.sturdis('doctor', '--promote', best)}"
+    )
+    what, evidence = "no server is the master", _describe(pods)
     undecided = Diagnosis("member.undecided", Severity.CRITICAL, what, evidence, why, do)
     return found.plus(undecided, notes=copies)
 
@@ -107,4 +113,4 @@ def _loadable(pods: Mapping[str, PodMember]) -> list[str]:
 
 def _describe(pods: Mapping[str, PodMember]) -> str:
     lines = zip(pods, election.describe([pod.holding for pod in pods.values()]), strict=True)
-    return "; ".join(f"{name}: {line}" for name, line in lines)
+    return "\n".join(f"{name}: {line}" for name, line in lines)

@@ -13,27 +13,28 @@ from sturdis.errors import ClusterError
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts, QueueSamples, ServerActivity
-from sturdis.health.doctor.judge.advice import some
+from sturdis.health.doctor.judge.advice import possible, some
 from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
+from sturdis.health.doctor.outline import Outline
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.manifests import NODE, POD, STATEFUL_SET, Manifest, is_ready, readiness
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting
+from sturdis.text.units import capitalized, counted, lasting
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 """Taint by which Kubernetes learns that a node is off: it moves the pods and detaches the volumes
 (non-graceful node shutdown)."""
 
 TWO_WRITERS = (
-    "If it is off, a person has to confirm that. If it is only cut off, its server keeps writing, "
-    "and with a second one on the same volume acknowledged jobs would be lost: "
-    "docs/decisions/kubernetes.md#lost-nodes."
+    "A person has to confirm that the node is powered off. If the node has only lost its "
+    "network, its server is still writing, and starting a second server on the same volume would "
+    "lose acknowledged jobs (see docs/decisions/kubernetes.md#lost-nodes)."
 )
 
 CHECK_MACHINE = (
-    "check at the machine itself whether it is off: its power, its management board (IPMI), or the "
-    "provider's console"
+    "check whether the machine is powered off: in person, through its management interface "
+    "(IPMI), or in the provider's console"
 )
 
 
@@ -122,21 +123,27 @@ def _hung(
 ) -> Diagnosis:
     names = some(queue.name for queue in queues)
     evidence = (
-        f"{names}: jobs ran until {node} went silent {lasting(silent)} ago, and no worker "
-        "waits for jobs or checks for stalled ones now"
+        f"jobs in {names} were being processed until {node} stopped responding {lasting(silent)} "
+        "ago. No worker is waiting for jobs or checking for stalled jobs now"
     )
-    severity, do = Severity.CRITICAL, "restart the workers and the producers; the jobs are intact"
+    severity, do = Severity.CRITICAL, "restart the workers and the producers. The jobs are intact"
     if (uptime := activity.number("uptime_in_seconds")) <= RECONNECT_SECONDS:
-        evidence += f"; the server started {uptime}s ago"
-        severity, do = Severity.SERIOUS, f"unless they are back within {RECONNECT_SECONDS}s, {do}"
+        evidence += f". The server started {uptime}s ago"
+        severity, do = (
+            Severity.SERIOUS,
+            f"if they have not reconnected within {RECONNECT_SECONDS}s, {do}",
+        )
     return Diagnosis(
         "clients.hung",
         severity,
-        f"workers have not come back since node {node} was lost",
+        f"workers have not reconnected since node {node} went down",
         evidence,
-        "Unless they ran on that node, they still wait on their connections to it. A lost node "
-        "closes none, so they and the producers hang for up to 15 minutes, and log nothing.",
-        f"{do}\nfor the next time, set proxy.everyNode: true in the spec\n"
+        (
+            "Unless the workers were running on that node, they are still waiting on their old "
+            "connections to it. A crashed node does not close its connections, so workers and "
+            "producers hang for up to 15 minutes without logging an error."
+        ),
+        f"{do}\nTo prevent this in the future, set proxy.everyNode: true in sturdis.yaml\n"
         + library_of(queues[0], activity).change("dead_connections"),
     )
 
@@ -152,52 +159,66 @@ def _silent(deployment: DeploymentFacts, node: Manifest) -> Diagnosis:
         return Diagnosis(
             "node.kubelet",
             Severity.SERIOUS,
-            f"node {name} does not report, but pod {pod} on it answers",
-            f"{silent_since(deployment, node)}; the pod answers through the API server",
-            "The machine is on; only its kubelet is down or cannot reach the API server. If the "
-            "pod ends it is not restarted, and the Service may no longer lead to it.",
-            f"restart the kubelet on {name}; do not declare the node off",
+            f"node {name} has stopped reporting, but pod {pod} on it still responds",
+            f"{silent_since(deployment, node)}. The pod responds through the API server",
+            (
+                "The machine is running, but its kubelet is down or cannot reach the API server. "
+                "If the pod exits, it will not be restarted. The Service may also have stopped "
+                "routing traffic to the pod."
+            ),
+            f"restart the kubelet on {name}. Do not mark the node as powered off",
         )
-    what = f"node {name} does not report, and pod {pod} is stuck on it"
+    what = f"node {name} has stopped reporting, and pod {pod} is stuck on it"
     off = deployment.commands.sturdis("doctor", "--node-is-off", name)
     evidence = _evidence(deployment, node)
     if is_declared(node):
         return Diagnosis(
-            "node.silent", Severity.CRITICAL, what, f"{evidence}; it is declared off",
-            "It is declared off, and the pod has not left it yet.",
-            f"{off}    follows the pod until it serves",
-        )  # fmt: skip
-    why = "Kubernetes does not move the pod by itself."
+            "node.silent",
+            Severity.CRITICAL,
+            what,
+            f"{evidence}. The node is marked as powered off",
+            "The node has the out-of-service taint, but the pod has not been moved yet.",
+            f"finish moving the pod, and wait until it is ready:\n  {off}",
+        )
+    why = "Kubernetes does not move the pod automatically."
     if deployment.state.pod and deployment.state.pod["metadata"].get("deletionTimestamp"):
         why = (
-            "Kubernetes has evicted the pod, but does not replace it. Longhorn does within a "
-            f"minute, if its {longhorn.POLICY} says so."
+            "Kubernetes has evicted the pod, but does not replace it automatically. Longhorn "
+            f"replaces it within a minute if its {longhorn.POLICY} setting allows that."
         )
     return Diagnosis(
-        "node.silent", Severity.CRITICAL, what, evidence, f"{why} {TWO_WRITERS}",
-        f"{CHECK_MACHINE}. Only if it is: {off}. If it is only cut off: fix its network, and the "
-        "pod continues where it is",
-    )  # fmt: skip
+        "node.silent",
+        Severity.CRITICAL,
+        what,
+        evidence,
+        f"{why} {TWO_WRITERS}",
+        f"{CHECK_MACHINE}\nOnly if it is powered off, move the pod to another node:\n  {off}\n"
+        "If the machine is running, fix its network instead. The pod then continues on that node",
+    )
 
 
 def _evidence(deployment: DeploymentFacts, node: Manifest) -> str:
     known = [silent_since(deployment, node), stuck_pod(deployment), attached_volume(deployment)]
     if isinstance(deployment.answers, Unseen):
-        known.append(f"whether it still answers is unknown: {deployment.answers.reason}")
-    return "; ".join(known)
+        known.append(f"could not check whether the pod still responds: {deployment.answers.reason}")
+    return ". ".join((known[0], *map(capitalized, known[1:])))
 
 
 def _unreachable(deployment: DeploymentFacts, name: str) -> Diagnosis:
+    causes = (
+        "the node has just crashed, which Kubernetes takes 40 to 50s to notice",
+        "only the node's kubelet is down or unreachable, and the server is still running",
+    )
     return Diagnosis(
         "node.unreachable",
         Severity.SERIOUS,
-        f"node {name} does not answer, so pod {_pod_name(deployment)} cannot be examined",
-        f"the API server answers, but cannot reach the node's kubelet: {deployment.kubelet_error}",
-        "The node may have crashed just now: Kubernetes notices that after 40 to 50s. Or only its "
-        "kubelet is down or cut off, and the server still runs.",
-        f"{CHECK_MACHINE}\nin a minute, {deployment.commands.sturdis('doctor')}    says how to "
-        "move the pod if the node has stopped reporting. If it still reports, open the way from "
-        "the API server to its kubelet (port 10250)",
+        f"node {name} is not responding, so pod {_pod_name(deployment)} cannot be checked",
+        f"the API server responds, but cannot reach the node's kubelet: {deployment.kubelet_error}",
+        possible(causes),
+        f"{CHECK_MACHINE}\nCheck again in a minute. If the node has stopped reporting by then, "
+        f"this shows how to move the pod:\n  {deployment.commands.sturdis('doctor')}\n"
+        "If the node is still reporting, allow traffic from the API server to its kubelet "
+        "(port 10250)",
     )
 
 
@@ -207,10 +228,12 @@ def _unwell(node: Manifest) -> Diagnosis:
         "node.unwell",
         Severity.SERIOUS,
         f"node {name} reports that it is not ready",
-        f"since {condition.get('lastTransitionTime')}: {condition.get('reason')}: "
-        f"{condition.get('message')}",
-        "The machine is on, since its kubelet reports. Its pods may still be running.",
-        f"fix the reported cause on {name}: its container runtime, its disk or its network",
+        (
+            f"not ready since {condition.get('lastTransitionTime')} ({condition.get('reason')}): "
+            f"{condition.get('message')}"
+        ),
+        "The kubelet is still reporting, so the machine is up. Its pods may still be running.",
+        f"fix the problem that {name} reports. Check its container runtime, disk and network",
     )
 
 
@@ -218,10 +241,10 @@ def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
     return Diagnosis(
         "node.returned",
         Severity.MINOR,
-        f"node {name} is back, but still declared off",
-        f"it is Ready and has the taint {OUT_OF_SERVICE}",
-        "No pod can run there until the taint is removed.",
-        deployment.commands.sturdis("doctor", "--node-returned", name),
+        f"node {name} is back online, but is still marked as powered off",
+        f"the node is Ready, and has the taint {OUT_OF_SERVICE}",
+        "No pods can run on the node until the taint is removed.",
+        f"remove the taint:\n  {deployment.commands.sturdis('doctor', '--node-returned', name)}",
     )
 
 
@@ -230,19 +253,20 @@ def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
     condition = readiness(node)
     began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
     if seconds is None:
-        return "it has never reported"
+        return "the node has never reported its status"
     last, message = condition.get("lastHeartbeatTime", "never"), condition.get("message", "")
-    return f"not ready since {began}, for {lasting(seconds)}: {message} Last status: {last}"
+    reason = f": {message.removesuffix('.')}" if message else ""
+    return f"not ready for {lasting(seconds)} (since {began}){reason}. Last heartbeat: {last}"
 
 
 def stuck_pod(deployment: DeploymentFacts) -> str:
     """Describe what the API server shows of a pod on a silent node."""
     pod = deployment.state.pod
     if pod is None:
-        return "the pod is gone"
+        return "the pod no longer exists"
     ending = pod["metadata"].get("deletionTimestamp")
-    shown = f"Terminating since {ending}" if ending else "still shown as running"
-    return f"pod {_pod_name(deployment)} is {shown}"
+    shown = f"has been Terminating since {ending}" if ending else "is still shown as running"
+    return f"pod {_pod_name(deployment)} {shown}"
 
 
 def attached_volume(deployment: DeploymentFacts) -> str:
@@ -250,12 +274,13 @@ def attached_volume(deployment: DeploymentFacts) -> str:
     claim = deployment.state.claim
     name = ((claim or {}).get("spec") or {}).get("volumeName")
     if not name:
-        return "it has no volume"
+        return "the pod has no volume"
     if isinstance(deployment.attached, Unseen):
-        return f"volume {name}; where it is attached is unknown: {deployment.attached.reason}"
+        return f"could not check where volume {name} is attached: {deployment.attached.reason}"
     nodes = [attachment["spec"]["nodeName"] for attachment in deployment.attached]
-    where = f"attached to {', '.join(nodes)}" if nodes else "which no driver reports as attached"
-    return f"volume {name}, {where}"
+    if not nodes:
+        return f"no storage driver reports volume {name} as attached"
+    return f"volume {name} is attached to {', '.join(nodes)}"
 
 
 TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
@@ -302,30 +327,35 @@ class NodeOffPlan:
         """The command that repeats or resumes this plan."""
         return self.commands.sturdis("doctor", "--node-is-off", self.node)
 
-    def __str__(self) -> str:
-        """Return the plan as it is shown before it is confirmed."""
-        taint = f"set the taint {SPELLED} on node {self.node};\n     this moves {self._pods}"
-        if self.is_declared:
-            taint = f"keep the taint {SPELLED}, which node {self.node} already has"
-        pod = f"delete pod {self.pod_name} without waiting for its node"
-        if self.pod_uid is None:
-            pod = f"leave pod {self.pod_name}, which is not on that node"
-        return (
-            f"doctor --node-is-off does this for {self.target}:\n  1. {taint}\n  2. {pod}\n  3. "
-            f"wait up to {self.seconds:.0f}s until it serves on another node\nKnown of "
-            f"{self.node}: {self.evidence}\nOnly you can know that it is off. If its server is "
-            "still running, two servers write to one volume, and acknowledged jobs are lost."
-        )
-
     @property
-    def _pods(self) -> str:
-        count = "" if isinstance(self.pods, Unseen) else f"{self.pods} "
-        return f"all of its {count}pods, including those of other deployments"
+    def outline(self) -> Outline:
+        """What is shown before the plan is confirmed."""
+        pods = "pods" if isinstance(self.pods, Unseen) else counted(self.pods, "pod")
+        taint = (
+            f"Add the taint {SPELLED} to node {self.node}. This evicts the node's {pods}, "
+            "including pods of other deployments."
+        )
+        if self.is_declared:
+            taint = f"Keep the taint {SPELLED}, which node {self.node} already has."
+        pod = f"Delete pod {self.pod_name} without waiting for its node."
+        if self.pod_uid is None:
+            pod = f"Keep pod {self.pod_name}, because it is not on that node."
+        wait = f"Wait up to {self.seconds:.0f}s for the pod to be ready on another node."
+        warning = (
+            "Only you can confirm that the node is powered off. If its server is still running, "
+            "two servers will write to the same volume, and acknowledged jobs will be lost."
+        )
+        title = f"Plan: move {self.target} off node {self.node}"
+        return Outline(title, (taint, pod, wait), evidence=self.evidence, notes=(warning,))
+
+    def __str__(self) -> str:
+        """Return the plan as plain text."""
+        return str(self.outline)
 
 
 RESTART_CLIENTS = (
-    "restart workers and producers that have no socketTimeout: they still wait on their "
-    "connections to the lost node, for up to 15 minutes"
+    "Restart the workers and producers that do not set socketTimeout. Otherwise, they keep "
+    "waiting on their connections to the old node for up to 15 minutes."
 )
 
 
@@ -347,7 +377,7 @@ def off(
     warnings = () if is_here else (_elsewhere(named.name, deployment),)
     if is_here and isinstance(deployment.answers, Unseen):
         name, why = _pod_name(deployment), deployment.answers.reason
-        warnings = (f"pod {name} could not be asked, and may still be running: {why}",)
+        warnings = (f"could not check pod {name}, so it may still be running: {why}",)
     return NodeOffPlan(
         named.name,
         deployment.target,
@@ -412,7 +442,9 @@ def _elsewhere(name: str, deployment: DeploymentFacts) -> str:
     where = (pod or {"spec": {}})["spec"].get("nodeName") or "no node"
     attached = deployment.attached if isinstance(deployment.attached, Sequence) else ()
     if is_attached(attached, name):
-        return f"{_pod_name(deployment)} is on {where}; only its volume is still attached to {name}"
+        return (
+            f"pod {_pod_name(deployment)} is on {where}, but its volume is still attached to {name}"
+        )
     taint = deployment.commands.kubectl("taint", "nodes", name, SPELLED, namespace="")
     raise ClusterError(
         "cluster.node",

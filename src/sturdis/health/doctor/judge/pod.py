@@ -10,29 +10,38 @@ from sturdis.access.kubernetes import troubles as kubernetes_troubles
 from sturdis.access.kubernetes.troubles import Trouble, container_statuses
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import DeploymentFacts
+from sturdis.health.doctor.judge.advice import possible
+from sturdis.model import replies
 from sturdis.model.facts import ServerFacts
 from sturdis.model.manifests import Manifest
 from sturdis.model.render import metadata, workload
 from sturdis.model.render.objects import CONTAINER
 from sturdis.model.report import Severity
+from sturdis.text.units import counted, human_bytes
 
 RECENT = timedelta(hours=1)
 """Age up to which a kill is reported: Kubernetes keeps events as long by default."""
 
-MEMORY = "The kernel kills a container that reaches its memory limit, whatever it is doing."
+MEMORY = "The kernel kills a container as soon as it exceeds its memory limit."
 
 KINDS = {
-    "pod": ("pod.not_made", "Kubernetes refuses to create the pod, so no server can start."),
-    "claim": ("claim.pending", "Without its volume the pod cannot start."),
-    "node": ("pod.unscheduled", "No node can take the pod, so no server can start."),
-    "volumes": ("pod.volumes", "Without its volume and network the pod cannot start."),
-    "restore": ("pod.restoring", "The server starts when it has its data."),
-    "archiver": ("pod.archiver", "On an empty volume no server starts until the archiver answers."),
-    "image": ("pod.image", "Without the image the container cannot be created."),
-    "container": ("pod.container", "The kubelet cannot create the container as it is configured."),
+    "pod": ("pod.not_made", "Kubernetes cannot create the pod, so the server cannot start."),
+    "claim": ("claim.pending", "The pod cannot start without its volume."),
+    "node": ("pod.unscheduled", "The server cannot start until a node accepts its pod."),
+    "volumes": ("pod.volumes", "The pod cannot start until its volume and network are ready."),
+    "restore": ("pod.restoring", "The server starts after its data has been restored."),
+    "archiver": (
+        "pod.archiver",
+        "A server with an empty volume does not start until the backup process responds.",
+    ),
+    "image": ("pod.image", "The container cannot be created without its image."),
+    "container": ("pod.container", "The kubelet rejects the container's configuration."),
     "memory": ("memory.killed", MEMORY),
-    "crash": ("pod.crash", "It keeps exiting, and is restarted after longer and longer delays."),
-    "probe": ("pod.unready", "The container runs, but does not pass its probe."),
+    "crash": (
+        "pod.crash",
+        "The container keeps exiting, and Kubernetes waits longer before each restart.",
+    ),
+    "probe": ("pod.unready", "The container is running, but its probe is failing."),
 }
 """Maps the first word of `Trouble.about` to a diagnosis's id and explanation."""
 
@@ -49,11 +58,14 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     elif owner is not None and not progress.serves(state):
         follow = deployment.commands.kubectl("get", "pods,events", "-w")
         yield Diagnosis(
-            "pod.waiting", Severity.CRITICAL, f"it is not serving yet: {progress.stage(state)}",
+            "pod.waiting",
+            Severity.CRITICAL,
+            f"the server is not ready yet: {progress.stage(state)}",
             _conditions(state.pod),
-            "It is starting or stopping, or a newer revision is being rolled out.",
-            f"{deployment.commands.sturdis('doctor')}    again in a moment, or {follow}",
-        )  # fmt: skip
+            "The pod is starting or stopping, or a new revision is being rolled out.",
+            f"wait a moment, then check again:\n  {deployment.commands.sturdis('doctor')}\n"
+            f"To watch the progress, run:\n  {follow}",
+        )
 
 
 def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -64,9 +76,13 @@ def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     if cause := kubernetes_troubles.stopped_archiver(state, deployment.commands):
         name, effect = KINDS["archiver"]
         yield Diagnosis(
-            name, Severity.SERIOUS, f"the archiver does not run: {cause.what}", cause.why,
-            f"Nothing is backed up. {effect}", cause.do,
-        )  # fmt: skip
+            name,
+            Severity.SERIOUS,
+            f"the backup process is not running: {cause.what}",
+            cause.why,
+            f"New data is not being backed up. {effect}",
+            cause.do,
+        )
 
 
 def _of_trouble(trouble: Trouble) -> Diagnosis:
@@ -78,30 +94,37 @@ def _of_trouble(trouble: Trouble) -> Diagnosis:
 
 def _no_set(deployment: DeploymentFacts) -> Diagnosis:
     return Diagnosis(
-        "set.missing", Severity.CRITICAL, "the StatefulSet does not exist",
-        "its pod is still there" if deployment.state.pod else "nor does its pod",
-        "Nothing restarts the pod if it ends.",
-        f"{deployment.commands.sturdis('apply')}    or, if Argo CD or Flux keeps it, sync again",
-    )  # fmt: skip
+        "set.missing",
+        Severity.CRITICAL,
+        "the StatefulSet does not exist",
+        "its pod still exists" if deployment.state.pod else "its pod does not exist either",
+        "Without the StatefulSet, Kubernetes does not recreate the pod.",
+        "if Argo CD or Flux manages the deployment, sync it again. Otherwise, recreate the "
+        f"StatefulSet:\n  {deployment.commands.sturdis('apply')}",
+    )
 
 
 def _scaled_down(deployment: DeploymentFacts, owner: Manifest) -> Diagnosis:
     name, containers = owner["metadata"]["name"], owner["spec"]["template"]["spec"]["containers"]
     has_sentinels = any(container["name"] == workload.SENTINEL for container in containers)
     wanted = metadata.SERVERS if has_sentinels else 1
+    scale = deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{wanted}")
     return Diagnosis(
-        "set.scaled_down", Severity.CRITICAL, f"statefulset/{name} has no replicas",
-        "spec.replicas 0", "Somebody scaled it down, perhaps to work on its volume.",
-        deployment.commands.kubectl("scale", "statefulset", name, "--replicas", f"{wanted}"),
-    )  # fmt: skip
+        "set.scaled_down",
+        Severity.CRITICAL,
+        f"statefulset/{name} has no replicas",
+        "spec.replicas is 0",
+        "Someone scaled the StatefulSet down, possibly to do maintenance on its volume.",
+        f"if no one is working on the volume, scale the StatefulSet back up:\n  {scale}",
+    )
 
 
 def _conditions(pod: Manifest | None) -> str:
     if pod is None:
-        return "there is no pod"
+        return "the pod does not exist"
     status = pod.get("status") or {}
-    shown = (f"{item['type']} {item['status']}" for item in status.get("conditions") or ())
-    return f"phase {status.get('phase')}; {', '.join(shown)}"
+    shown = ", ".join(f"{item['type']}={item['status']}" for item in status.get("conditions") or ())
+    return f"the pod's phase is {status.get('phase')}" + (f". Conditions: {shown}" if shown else "")
 
 
 def ended(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
@@ -123,8 +146,8 @@ def _of_sidecar(deployment: DeploymentFacts, container: str, kill: Diagnosis) ->
     return replace(
         kill,
         severity=Severity.MINOR,
-        why="It is not the server's container, and holds no jobs.",
-        do=f"{logs}    shows its last messages",
+        why="This container is a sidecar, so it does not store any jobs.",
+        do=f"read its log from before the restart:\n  {logs}",
     )
 
 
@@ -137,51 +160,58 @@ def _killed_for_memory(deployment: DeploymentFacts, status: Manifest) -> Iterato
         "memory.killed",
         Severity.SERIOUS,
         f"container {name} was killed because it ran out of memory",
-        f"OOMKilled at {last['finishedAt']}, {status.get('restartCount')} restarts; "
-        + _limits(deployment, name),
-        MEMORY + " Writes that were not yet on disk were lost, and this will happen again.",
-        "raise memory.limit in the spec, and do not set memory.maxmemory, then "
-        + deployment.commands.sturdis("apply"),
+        f"OOMKilled at {last['finishedAt']} ({counted(status.get('restartCount', 0), 'restart')} "
+        f"so far). {_limits(deployment, name)}",
+        f"{MEMORY} Writes that had not reached the disk were lost. This is likely to happen again.",
+        "increase memory.limit in sturdis.yaml, and leave memory.maxmemory unset. Then apply the "
+        f"change:\n  {deployment.commands.sturdis('apply')}",
     )
 
 
 def _limits(deployment: DeploymentFacts, container: str) -> str:
     containers = deployment.state.pod["spec"]["containers"] if deployment.state.pod else ()
     limits = [
-        ((item.get("resources") or {}).get("limits") or {}).get("memory", "none")
+        ((item.get("resources") or {}).get("limits") or {}).get("memory", "not set")
         for item in containers
         if item["name"] == container
     ]
     info = deployment.server.info if isinstance(deployment.server, ServerFacts) else None
-    memory = f"; maxmemory {info.get('maxmemory', '?')} B" if isinstance(info, Mapping) else ""
-    return f"memory limit {', '.join(limits)}{memory if container == CONTAINER else ''}"
+    text = f"The container's memory limit is {', '.join(limits) or 'not set'}"
+    if container != CONTAINER or not isinstance(info, Mapping) or "maxmemory" not in info:
+        return text
+    maxmemory = replies.number(info, "maxmemory")
+    return f"{text}, and maxmemory is {human_bytes(maxmemory) if maxmemory else 'not set'}"
 
 
 def _killed_by_probe(deployment: DeploymentFacts, status: Manifest) -> Iterator[Diagnosis]:
     name, redis = status["name"], deployment.commands.redis
     if kills := _kills(deployment, name, "liveness"):
+        causes = ("a slow command blocked the server", "the disk hung", "the node was overloaded")
         yield Diagnosis(
-            "probe.liveness", Severity.SERIOUS,
-            f"container {name} was killed by its liveness probe", _summary(kills),
-            "For 30s no probe got a reply: a command blocked the server, the disk hung, or the "
-            "machine was overloaded. Jobs that were interrupted run again.",
-            f"{redis('slowlog', 'get', '5')}    shows slow commands; "
-            f"{redis('info', 'persistence')}    shows the disk",
-        )  # fmt: skip
+            "probe.liveness",
+            Severity.SERIOUS,
+            f"container {name} was killed by its liveness probe",
+            _summary(kills),
+            "The server did not respond to the probe for 30s. Jobs that were interrupted will run "
+            f"again. {possible(causes)}",
+            f"look for slow commands:\n  {redis('slowlog', 'get', '5')}\n"
+            f"Check for delayed or failed disk writes:\n  {redis('info', 'persistence')}",
+        )
     if kills := _kills(deployment, name, "startup"):
         owner = deployment.state.stateful_set or {"metadata": {}}
         budget = (owner["metadata"].get("annotations") or {}).get(workload.STARTUP_BUDGET)
         yield Diagnosis(
-            "probe.startup", Severity.CRITICAL,
+            "probe.startup",
+            Severity.CRITICAL,
             f"container {name} was killed by its startup probe",
-            _summary(kills) + (f"; its start budget is {budget}" if budget else ""),
-            "It is restarted again and again, since its data takes longer to load than the start "
-            "budget allows, which is derived from maxmemory.",
-            "raise memory.limit in the spec, which raises the budget, then "
-            f"{deployment.commands.sturdis('apply')}; to help at once, "
-            f"{deployment.commands.kubectl('edit', 'statefulset')}    and raise failureThreshold "
-            "of the startupProbe",
-        )  # fmt: skip
+            _summary(kills) + (f". The startup time limit is {budget}" if budget else ""),
+            "The server keeps restarting, because its data takes longer to load than the startup "
+            "probe allows. That time limit is calculated from maxmemory.",
+            "increase memory.limit in sturdis.yaml, which also extends the time limit. Then apply "
+            f"the change:\n  {deployment.commands.sturdis('apply')}\n"
+            "For an immediate workaround, increase the startupProbe's failureThreshold:\n"
+            f"  {deployment.commands.kubectl('edit', 'statefulset')}",
+        )
 
 
 def _kills(deployment: DeploymentFacts, container: str, kind: str) -> Sequence[Manifest]:
@@ -200,7 +230,7 @@ def _kills(deployment: DeploymentFacts, container: str, kind: str) -> Sequence[M
 def _summary(kills: Sequence[Manifest]) -> str:
     times = sum(kill.get("count") or 1 for kill in kills)
     last = max(str(kill.get("lastTimestamp") or kill.get("eventTime")) for kill in kills)
-    return f"{times} times within the last hour, last at {last}"
+    return f"killed {counted(times, 'time')} in the last hour, most recently at {last}"
 
 
 def _is_recent(deployment: DeploymentFacts, moment: str | None) -> bool:

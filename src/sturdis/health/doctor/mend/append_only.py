@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from sturdis.errors import DataError
+from sturdis.health.doctor.outline import Outline
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Neighbour, NotVisible, OldSnapshot
 from sturdis.text.units import human_bytes
@@ -56,26 +57,36 @@ class SwitchOnPlan:
         """The server."""
         return self.facts.target
 
-    def __str__(self) -> str:
-        """Return the plan as it is shown before it is confirmed."""
-        steps, facts = [], self.facts
+    @property
+    def outline(self) -> Outline:
+        """What is shown before the plan is confirmed."""
+        steps, notes, facts = [], [], self.facts
         if facts.old:
-            size = human_bytes(facts.old.size)
             steps.append(
-                f"copy {facts.old.path} ({size}), which the server did not load, and replaces"
+                f"Make a copy of {facts.old.path} ({human_bytes(facts.old.size)}). The server did "
+                "not load this older append-only file, and will overwrite it."
             )
         if facts.snapshot:
-            steps.append(f"keep {facts.snapshot.path} as {facts.snapshot.copy}")
+            steps.append(f"Keep a copy of {facts.snapshot.path} as {facts.snapshot.copy}")
         if not facts.has_more:
-            steps.append("BGSAVE: a restart before the end loads this snapshot")
-        steps.append(f"CONFIG SET appendonly yes: the server writes all its data to {facts.place}")
-        lines = [f"doctor --append-only does this for {facts.target}:"]
-        lines += [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-        if isinstance(facts.neighbours, NotVisible):
-            lines.append(
-                f"See first that no other server uses this folder: {facts.neighbours.reason}."
+            steps.append(
+                "Save a snapshot with BGSAVE. The server loads it if it restarts before the "
+                "append-only file is complete."
             )
-        return "\n".join((*lines, "Do not restart the server meanwhile; Ctrl-C takes it back."))
+        steps.append(
+            f"Run CONFIG SET appendonly yes. The server writes all its data to {facts.place}"
+        )
+        if isinstance(facts.neighbours, NotVisible):
+            notes.append(
+                "First make sure that no other server uses this directory. That could not be "
+                f"checked: {facts.neighbours.reason}"
+            )
+        notes.append("Do not restart the server until this is done. Ctrl-C cancels the change.")
+        return Outline(f"Plan: enable the append-only file on {facts.target}", steps, notes=notes)
+
+    def __str__(self) -> str:
+        """Return the plan as plain text."""
+        return str(self.outline)
 
 
 def switch_on_plan(seen: SwitchOnFacts, commands: Commands) -> SwitchOnPlan | None:

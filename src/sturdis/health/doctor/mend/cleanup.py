@@ -10,21 +10,24 @@ from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.search import Progress
 from sturdis.access.redis.client import Link
 from sturdis.health.doctor.judge import memory
+from sturdis.health.doctor.outline import Outline
 from sturdis.health.verify.masters import sum_coverage
 from sturdis.model.address import Address
 from sturdis.model.bullmq import queues
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import MemoryShare
-from sturdis.model.commands import Commands
+from sturdis.model.commands import PLAIN, Commands
 from sturdis.queues import clean, log
 from sturdis.queues.clean import Part, Retention
 from sturdis.queues.memory import ENOUGH_PERCENT, MemoryUse, memory_use
 from sturdis.queues.undo_file import Export
-from sturdis.text.invocation import sturdis
-from sturdis.text.units import human_bytes
+from sturdis.text.units import counted, human_bytes
 
 ALWAYS = 1 << 53
 """A time that is after any job's, in milliseconds."""
+
+SAVING = ("queues clean", "--keep", "0s", "--until-free")
+"""The equivalent command that exports the jobs before it deletes them."""
 
 SHOWN = 12
 """Maximum number of entries that a plan lists, the largest first."""
@@ -39,27 +42,40 @@ class CleanupPlan:
     shares: Sequence[MemoryShare]
     agreed: str
     """The command line that runs this plan without confirmation."""
+    saving: str = ""
+    """The command line that deletes the same jobs, but exports them first."""
+
+    @property
+    def outline(self) -> Outline:
+        """What is shown before the plan is confirmed."""
+        usage = (
+            f"Memory usage is {self.use}. Deleting stops when it drops to {ENOUGH_PERCENT}% of "
+            "maxmemory."
+        )
+        kept = (
+            "Waiting, active, delayed and failed jobs are kept. After a job is deleted, a new job "
+            "with the same jobId can be added."
+        )
+        final = (
+            "This cannot be undone. To save the jobs to a file first, run this instead:\n"
+            f"  {self.saving or PLAIN.sturdis(*SAVING)}"
+        )
+        notes = [usage, kept, final]
+        if more := len(self.shares[SHOWN:]):
+            notes.insert(0, f"Not shown: {counted(more, 'smaller entry', 'smaller entries')}.")
+        title = f"Plan: delete completed jobs and old events from {self.target}"
+        return Outline(title, rows=[*map(_row, self.shares[:SHOWN])], notes=notes)
 
     def __str__(self) -> str:
-        """Return the plan as it is shown before it is confirmed."""
-        lines = "\n".join(f"  {_deleted(share)}" for share in self.shares[:SHOWN])
-        if more := len(self.shares[SHOWN:]):
-            lines += f"\n  and {more:,} smaller parts"
-        return (
-            f"doctor --free-memory deletes from {self.target}, until {ENOUGH_PERCENT}% of "
-            f"maxmemory are in use (now {self.use}):\n{lines}\n"
-            "Jobs that wait, run, are delayed or have failed are kept. The jobId of a deleted job "
-            "can be added again.\n"
-            f"This cannot be undone; `{sturdis()} queues clean --keep 0s --until-free` exports the "
-            "jobs first."
-        )
+        """Return the plan as plain text."""
+        return str(self.outline)
 
 
-def _deleted(share: MemoryShare) -> str:
+def _row(share: MemoryShare) -> tuple[str, str, str]:
     size = human_bytes(share.size) if share.size else "not measured"
     if share.kind == "events":
-        return f"{share.what}, all but the newest {queues.EVENTS_KEPT} of {share.count} ({size})"
-    return f"{share.what}, the oldest of {share.count} first ({size})"
+        return share.what, f"all but the newest {queues.EVENTS_KEPT:,} of {share.count:,}", size
+    return share.what, f"up to {share.count:,}, oldest first", size
 
 
 @dataclass(frozen=True)
@@ -119,7 +135,7 @@ def free_memory(
         TargetError: The server does not answer.
         AccessError: The server refuses the credentials.
     """
-    what = f"{name} does not show what uses its memory"
+    what = f"cannot find out what is using the memory of {name}"
     with Link(address) as link, scripts.allowed(link, what):
         before = memory_use(link)
         if before.is_low:
@@ -129,7 +145,8 @@ def free_memory(
         if plan.size < memory.WORTH_CLEANING:
             return Freed(name, before, before, coverage=plan.coverage)
         agreed = commands.sturdis("doctor", "--free-memory", "--yes")
-        agree(CleanupPlan(name, before, [*map(_share, plan.parts)], agreed))
+        shares = [*map(_share, plan.parts)]
+        agree(CleanupPlan(name, before, shares, agreed, commands.sturdis(*SAVING)))
         entry: dict[str, object] = {"jobs": 0, "events": 0, "export": None}
         entry |= {"command": "doctor --free-memory", "origin": origin}
 

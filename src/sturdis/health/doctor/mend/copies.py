@@ -110,7 +110,7 @@ def remove(copy: Path) -> None:
 
 def compare(copy: Path, master: Link, work: Path) -> Compared:
     """Load a duplicate of a copy in the empty folder `work`, and compare it with the master."""
-    reason = "no server is installed"
+    reason = "no Redis or Valkey binary is installed"
     try:
         # A pod's copy does not say which release wrote it.
         for server in binaries.installed():
@@ -121,7 +121,7 @@ def compare(copy: Path, master: Link, work: Path) -> Compared:
                 shutil.rmtree(work / "data")
     except (SturdisError, RefusedError, OSError, ValueError) as error:
         return Compared(copy, unknown=str(error))
-    return Compared(copy, unknown=f"no server on this machine can load it: {reason}")
+    return Compared(copy, unknown=f"no server on this machine can load the copy: {reason}")
 
 
 def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compared:
@@ -131,7 +131,7 @@ def _compare_with(program: str, copy: Path, master: Link, folder: Path) -> Compa
         exported = export(link, folder / "export.jsonl")
         jobs, gaps = _lacking_jobs(master, folder / "export.jsonl")
         keys = [*_lacking_keys(link, master, exported.queues)]
-        return Compared(copy, jobs, keys, "; ".join((*gaps, *_not_compared(copy, link))))
+        return Compared(copy, jobs, keys, ". ".join((*gaps, *_not_compared(copy, link))))
 
 
 def _not_compared(copy: Path, link: Link) -> Iterator[str]:
@@ -143,7 +143,7 @@ def _not_compared(copy: Path, link: Link) -> Iterator[str]:
     for path in sorted({*copy.iterdir(), *parts.iterdir()} - known):
         yield f"{path.relative_to(copy)} was not compared"
     if link.call("FUNCTION", "LIST") != link.call("FUNCTION", "LIST", "LIBRARYNAME", stamp.LIBRARY):
-        yield "its function libraries were not compared"
+        yield "Function libraries were not compared"
 
 
 def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:

@@ -12,12 +12,14 @@ from sturdis.access.redis import rewrite as redis_rewrite
 from sturdis.access.redis.client import Link
 from sturdis.errors import TargetError
 from sturdis.health.doctor.judge import server as doctor_server
+from sturdis.health.doctor.outline import Outline
 from sturdis.health.verify import own_keys
 from sturdis.health.verify.own_keys import PREFIX
 from sturdis.model import replies, servers, slots
 from sturdis.model.address import Address
 from sturdis.model.commands import Commands
 from sturdis.model.replies import ErrorReply, Reply, text
+from sturdis.text.units import counted
 
 SECONDS = 10.0
 """Time limit of the write pause. It is raised to twice a rewrite's duration if that is longer."""
@@ -31,8 +33,8 @@ after a failed snapshot it begins with MISCONF too."""
 
 
 CUT_SHORT = (
-    "writes were refused, and are accepted again: if a full disk cut a write short, the file "
-    "contains\nzeros, and no server starts on it"
+    "the server rejected writes earlier, and now accepts them again. If a full disk interrupted "
+    "a write, the file contains zero bytes and the server cannot restart from it"
 )
 
 
@@ -71,26 +73,34 @@ class HealPlan:
     is_refusing: bool = True
     """Whether writes are refused; False: the file only needs a rewrite."""
 
-    def __str__(self) -> str:
-        """Return the plan as it is shown before it is confirmed."""
+    @property
+    def outline(self) -> Outline:
+        """What is shown before the plan is confirmed."""
+        title = f"Plan: repair the append-only file of {self.target}"
         rewrite = (
-            f"doctor --heal does this for {self.target}:\n  1. BGREWRITEAOF: write all data in "
-            "memory to a new file. Only this shows whether the disk\n     still fails; if it "
-            "does, the server keeps the old file, adds another increment, and\n     nothing more "
-            "is done\n"
+            "Run BGREWRITEAOF to write all data from memory to a new file. This is the only way to "
+            "test whether the disk is still failing. If it is, the server keeps the old file and "
+            "adds another incremental file, and the repair stops."
         )
         if not self.is_refusing:
-            return (
-                f"{rewrite}Evidence: {self.seen}\n"
-                "Writes are accepted meanwhile. Do not restart the server before this is done."
+            warning = (
+                "Writes continue during the repair. Do not restart the server until it is done."
             )
-        return rewrite + (
-            "  2. only if writes are still refused (Redis 7.0): pause all writes (CLIENT PAUSE) "
-            f"for up to\n     {SECONDS:.0f}s or twice as long as step 1 took, set appendonly to "
-            f"no and back to yes, and\n     wait for the rewrite\nEvidence: {self.seen}\nIf the "
-            "server crashes while appendonly is off, it returns to the file of step 1. Clients "
-            "wait\nmeanwhile: no write is acknowledged, so none is lost."
+            return Outline(title, (rewrite,), evidence=self.seen, notes=(warning,))
+        toggle = (
+            "Only if writes are still rejected (as on Redis 7.0): pause all writes with CLIENT "
+            "PAUSE, turn appendonly off and on again, and wait for the rewrite. The pause lasts up "
+            f"to {SECONDS:.0f}s, or twice as long as step 1 took if that is longer."
         )
+        crash = (
+            "If the server crashes while appendonly is off, it loads the file from step 1. No "
+            "acknowledged write is lost, because clients wait during the pause."
+        )
+        return Outline(title, (rewrite, toggle), evidence=self.seen, notes=(crash,))
+
+    def __str__(self) -> str:
+        """Return the plan as plain text."""
+        return str(self.outline)
 
 
 @dataclass(frozen=True)
@@ -193,7 +203,7 @@ def heal_server(
     if plan is None:
         return Healed(before.target, (), 0.0)
     if why := server.still_fails():
-        raise still_failing(before, f"nothing was changed; {why}", commands)
+        raise still_failing(before, f"{why}. Nothing was changed", commands)
     agree(plan)
     start, steps = time.monotonic(), ["rewrote the append-only file"]
     if why := server.rewrite():
@@ -270,7 +280,8 @@ class HealTarget:
                 if info.get("aof_last_write_status") != "err" or unwritten == "0":
                     return ""
                 if time.monotonic() > deadline:
-                    return f"{unwritten} bytes could not be written, though it retries each second"
+                    size = counted(int(unwritten), "byte")
+                    return f"{size} could not be written, although the server retries every second"
                 clock.sleep(POLL_SECONDS)
 
     def lasts(self) -> bool:
@@ -325,7 +336,9 @@ class HealTarget:
     def _await_rewrite(self, link: Link, deadline: float) -> str:
         for _info in redis_rewrite.under_way(lambda: self._info(link)):
             if time.monotonic() > deadline:
-                return "the rewrite is still running; the file is on again when it is done"
+                return (
+                    "the rewrite is still running. The append-only file is enabled when it finishes"
+                )
         return self._failure(link)
 
     def _failure(self, link: Link) -> str:
@@ -343,8 +356,9 @@ class HealTarget:
     def _allowed(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
-            f"{self.target} refuses a command that --heal needs",
-            do="use a user who may run INFO, BGREWRITEAOF, CLIENT PAUSE and CONFIG SET",
+            f"{self.target} rejected a command that --heal needs",
+            do="connect as a user with permission to run INFO, BGREWRITEAOF, CLIENT PAUSE and "
+            "CONFIG SET",
         )
 
 

@@ -79,10 +79,10 @@ def switch_on(
     start = time.monotonic()
     kept = tuple(_keep(facts, commands))
     for path in kept:
-        done(f"kept      {path}")
+        done(f"saved a copy of the old data as {path}")
     if not facts.has_more:
         server.save()
-        done("saved     a snapshot")
+        done("saved a snapshot")
     server.turn_on()
     return SwitchedOn(facts, kept, time.monotonic() - start, verify)
 
@@ -109,7 +109,9 @@ class _Server:
             info = self._info(link)
         shows_paths = {"appendonly", "appendfilename", "dir"} <= config.keys()
         if not servers.is_dragonfly(info) and not shows_paths:
-            self._allowed(ErrorReply("CONFIG GET does not show where the server keeps its files"))
+            self._allowed(
+                ErrorReply("CONFIG GET does not return the location of the server's files")
+            )
         if "appendonly" not in config:
             raise TargetError(
                 "target.no_aof",
@@ -206,10 +208,12 @@ class _Server:
     def _allowed(self, reply: Reply) -> Reply:
         return client.allowed(
             reply,
-            f"{self.target} refuses a command that --append-only needs",
+            f"{self.target} rejected a command that --append-only needs",
             do=saving_first(
-                "use a user who may run INFO, CONFIG and BGSAVE\n"
-                + may_empty("for a managed server, turn on persistence in its provider's console"),
+                "connect as a user with permission to run INFO, CONFIG and BGSAVE\n"
+                + may_empty(
+                    "On a managed service, enable persistence in the provider's console instead"
+                ),
                 self.commands,
             ),
         )

@@ -58,7 +58,9 @@ def _disk(output: str) -> Filesystem | Unseen:
         case free, blocks, unused, size:
             # Without the blocks reserved for root, as df counts.
             return Filesystem(free * size, (blocks - unused + free) * size)
-    return Unseen(f"stat -f in the container: {output.strip() or 'no output'}")
+    return Unseen(
+        f"cannot read the disk usage in the container (stat -f): {output.strip() or 'no output'}"
+    )
 
 
 ATTEMPTS = 5

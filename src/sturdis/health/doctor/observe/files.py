@@ -26,6 +26,7 @@ from sturdis.model.aof.forms import FolderSurvey, StoredData
 from sturdis.model.aof.manifest import Manifest
 from sturdis.model.aof.scan import Scan, Tail
 from sturdis.model.facts import NotVisible, Unseen
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
     from sturdis.model.rdb.checksum import Verdict
@@ -49,7 +50,7 @@ AGAIN_SECONDS = 0.2
 TRIES = 3
 """Maximum number of attempts, since a rewrite may replace the files during the read."""
 
-NOT_HERE = NotVisible("the server's files are not on this machine, or not in that folder")
+NOT_HERE = NotVisible("the server's files are not in that directory on this machine")
 
 
 class _MovedError(Exception):
@@ -113,8 +114,8 @@ def _damaged_beside(snapshot: Path) -> str:
     if aof_guard.verify_rdb(snapshot).intact:
         return ""
     return (
-        f"{snapshot.name} is damaged, and a server without an append-only file fails on it: start "
-        f"it with --appendonly yes, which loads {guard.FOLDER} instead"
+        f"{snapshot.name} is damaged, so a server with the append-only file disabled cannot "
+        f"start. Start the server with `--appendonly yes`, which loads {guard.FOLDER} instead"
     )
 
 
@@ -152,8 +153,10 @@ def look(
                 if not (folder / parts / guard.MANIFEST).exists():
                     return NOT_HERE
     except OSError as error:
-        return Unseen(f"the files of the server: {error.filename or folder}: {error.strerror}")
-    return Unseen(f"{folder}: rewrites replaced its files while they were read")
+        return Unseen(
+            f"cannot read the server's files: {error.filename or folder}: {error.strerror}"
+        )
+    return Unseen(f"AOF rewrites kept replacing the files in {folder} while they were being read")
 
 
 def _look(folder: Path, parts: Path, *, is_live: bool, seconds: float) -> DataFiles:
@@ -233,7 +236,7 @@ def _base_notes(path: Path, verdict: "Verdict", reading: _Reading) -> Iterator[s
         yield data.BASE_WITHOUT_CHECKSUM
     has_time = verdict.end < (reading.until - time.monotonic()) * RECORD_BYTES_PER_SECOND
     if (verdict.unchecked or has_time) and (why := aof_guard.find_unreadable(path, verdict)):
-        yield f"{path} was written by a newer server, and its records were not checked: {why}"
+        yield f"{path} was written by a newer version, so its records were not checked: {why}"
     elif verdict.unchecked:
         yield f"{path} has no checksum, and was not checked after {verdict.unchecked}"
 
@@ -250,10 +253,13 @@ def _judge(
         return
     if cut is None:
         return
-    description = f"{cut.size} bytes behind byte {cut.offset} of {path}: {cut.tail.value}"
+    size = counted(cut.size, "byte")
+    description = f"{size} after offset {cut.offset} of {path}: {cut.tail.value}"
     if is_live:  # zero bytes, which no write leaves while it is under way
         reading.problems.append(
-            LoadRefusal("data.corrupt", description, "the server writes on behind them")
+            LoadRefusal(
+                "data.corrupt", description, "the server is appending new writes after these bytes"
+            )
         )
     else:
         reading.torn = description
@@ -266,7 +272,7 @@ def _scan(path: Path, reading: _Reading, start: int = 0) -> Scan | None:
         return scan
     as_read = _scan_once(path, reading, start, strict=False)
     if as_read is None or as_read.fault > scan.fault:
-        reading.wrong_bytes.append(f"byte {scan.fault} of {path}")
+        reading.wrong_bytes.append(f"offset {scan.fault} of {path}")
     return as_read
 
 

@@ -52,7 +52,7 @@ def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
     except ClusterError as error:
         if error.code == "cluster.lost":
             cluster.get(pod)
-            return f"a request for the pod's log got no answer within {KUBELET_SECONDS:.0f}s"
+            return f"a request for the pod's log timed out after {KUBELET_SECONDS:.0f}s"
         if error.code == "cluster.refused" and NO_CONNECTION.search(error.why):
             return error.why
     return ""
@@ -88,13 +88,13 @@ def conclude(
     if direct is True or (isinstance(ping, PingFromPod) and ping.reply.startswith(ALIVE)):
         return True
     if isinstance(policies, Unseen):
-        return Unseen(f"a NetworkPolicy may be in the way, and {policies.reason}")
+        return Unseen(f"a NetworkPolicy may be blocking the check, and {policies.reason}")
     if not policies:
         return False if isinstance(ping, PingFromPod) else direct
     names = f"NetworkPolicy {', '.join(policies)}"
     if isinstance(ping, Unseen):
-        return Unseen(f"{names} may keep the API server out; {ping.reason}")
-    return False if list(policies) == [spec.name] else Unseen(f"{names} may keep the question out")
+        return Unseen(f"{names} may be blocking the API server, and {ping.reason}")
+    return False if list(policies) == [spec.name] else Unseen(f"{names} may be blocking the check")
 
 
 def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
@@ -104,7 +104,9 @@ def _ask_exporter(cluster: Cluster, spec: Spec, pod: Manifest) -> bool | Unseen:
         cluster.proxied(path, seconds=ANSWER_SECONDS)
     except ClusterError as error:
         if error.code == "cluster.forbidden":
-            return Unseen(f"the user of this context may not get pods/proxy of {name}")
+            return Unseen(
+                f"the user of this context does not have permission to get pods/proxy for {name}"
+            )
         is_about_us = error.code in {"cluster.unreachable", "cluster.denied"}
         return errors.because(error) if is_about_us else False
     return True
@@ -131,7 +133,7 @@ def _ping(
     """Send PING to a pod's server from another server's pod, or else from a new one."""
     address = (pod.get("status") or {}).get("podIP")
     if not address:
-        return Unseen("the pod has no address")
+        return Unseen("the pod has no IP address")
     for number in metadata.pod_numbers(spec):
         ref = Ref(POD, metadata.pod_name(spec, number), spec.namespace)
         try:
@@ -142,7 +144,7 @@ def _ping(
             continue
     images = {container["name"]: container["image"] for container in pod["spec"]["containers"]}
     if not may_start_pod or objects.CONTAINER not in images:
-        return Unseen("no pod was started to ask from inside")
+        return Unseen("no temporary pod was started to check from inside the cluster")
     return ping_from_new_pod(cluster, spec, images[objects.CONTAINER], address, port=REDIS_PORT)
 
 
@@ -152,5 +154,5 @@ def _ping_from(cluster: Cluster, peer: Ref, address: str) -> PingFromPod | Unsee
     lines = (line.split(" ", 1) for line in ran.out.decode(errors="replace").splitlines())
     fields = {line[0]: line[1] for line in lines if len(line) > 1}
     if "reply" not in fields:
-        return Unseen(f"{peer} could not ask")
+        return Unseen(f"{peer} could not send a PING")
     return kubernetes_pod.read_answer(fields)

@@ -1,0 +1,169 @@
+"""The options of `sturdis doctor` for Kubernetes: --node-is-off, --node-returned, --promote."""
+
+from typing import TYPE_CHECKING
+
+from sturdis.cli.doctor import plans
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.output import Output
+from sturdis.cli.shared.progress import WaitingLine
+from sturdis.errors import OK, UsageError
+
+if TYPE_CHECKING:
+    from sturdis.health.doctor.judge.nodes import NodeOffPlan
+    from sturdis.health.doctor.run import MovedPod
+    from sturdis.model.spec import Spec
+    from sturdis.model.target import ClusterRequest, TargetRequest
+
+
+def declare_off(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    node: str,
+    *,
+    yes: bool,
+    dry_run: bool,
+) -> int:
+    """Run `--node-is-off`, and return the exit status."""
+    cluster = _cluster(request)
+    from sturdis.health.doctor import run
+
+    line, agreed_plans = WaitingLine(output), []
+
+    def agree(plan: "NodeOffPlan") -> None:
+        _agree(output, plan, yes=yes or dry_run)
+        agreed_plans.append(plan)
+        if dry_run:
+            raise run.PlanOnly
+
+    try:
+        moved = run.declare_off(
+            cluster, spec, node=node, agree=agree, waiting=line.show,
+            done=lambda step: plans.show_done(output, step),
+        )  # fmt: skip
+    except run.PlanOnly:
+        return plans.report_dry_run(output, agreed_plans[0].target, [str(agreed_plans[0])])
+    except KeyboardInterrupt:
+        line.end()
+        for plan in agreed_plans:
+            purpose = "The completed steps were not undone. To continue, run:"
+            output.aside(screen.suggestion(purpose, plan.again))
+        raise
+    finally:
+        line.end()
+    undo = moved.declared.commands.sturdis("doctor", "--node-returned", node)
+    output.answer(_moved_values(moved) | {"next": undo}, _moved_text(moved, undo))
+    return OK
+
+
+def declare_returned(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    node: str,
+    *,
+    dry_run: bool,
+) -> int:
+    """Run `--node-returned`, and return the exit status."""
+    cluster = _cluster(request)
+    from sturdis.health.doctor import run
+
+    changed = run.declare_returned(cluster, spec, node=node, dry_run=dry_run)
+    if dry_run and changed:
+        return _planned(output, cluster, f"Plan: remove the out-of-service taint from node {node}")
+    text = screen.headline(f"Nothing to change: node {node} is not marked as powered off")
+    if changed:
+        text = screen.lines(
+            screen.headline(f"Node {node} accepts pods again", "green"),
+            screen.paragraph("The Redis pod stays on its current node."),
+        )
+    output.answer({"node": node, "changed": changed}, text)
+    return OK
+
+
+def promote(
+    output: Output,
+    request: "TargetRequest | ClusterRequest",
+    spec: "Spec | None",
+    pod: str,
+    *,
+    dry_run: bool,
+) -> int:
+    """Run `--promote`, and return the exit status."""
+    cluster = _cluster(request)
+    from sturdis.health.doctor import run
+
+    run.promote(cluster, spec, pod=pod, dry_run=dry_run)
+    if dry_run:
+        return _planned(output, cluster, f"Plan: make {pod} the master")
+    text = screen.lines(
+        screen.headline(f"{pod} will become the master within a minute", "green"),
+        screen.paragraph("The other pods keep a copy of their current data."),
+    )
+    output.answer({"chosen": pod}, text)
+    return OK
+
+
+def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
+    """Return the request if it is for a Kubernetes cluster.
+
+    Raises:
+        UsageError: `usage`: it is not.
+    """
+    from sturdis.model.target import ClusterRequest
+
+    if isinstance(request, ClusterRequest):
+        return request
+    raise UsageError(
+        "usage",
+        "this option requires --context",
+        why="nodes and pods belong to a Kubernetes cluster, and no cluster was selected",
+        do="add --context CONTEXT. To list your contexts, run:\n  kubectl config get-contexts",
+    )
+
+
+def _agree(output: Output, plan: "NodeOffPlan", *, yes: bool) -> None:
+    """Print the plan, and ask the user to confirm that the node is off.
+
+    Raises:
+        UsageError: `usage.not_agreed`.
+    """
+    for warning in plan.warnings:
+        output.warning(warning)
+    plans.show(output, plan.outline)
+    cli_output.ask(
+        f"Have you checked that {plan.node} is powered off?",
+        yes=yes,
+        refused=f"node {plan.node} was not marked as powered off",
+        do=f"check that the node is powered off, and then run:\n  {plan.again} --yes",
+    )
+
+
+def _planned(output: Output, request: "ClusterRequest", plan: str) -> int:
+    output.text(screen.headline(plan), err=True)
+    return plans.report_dry_run(output, request.context or "", [plan])
+
+
+def _moved_values(moved: "MovedPod") -> dict[str, object]:
+    return {
+        "node": moved.declared.node,
+        "target": moved.declared.target,
+        "serves_on": moved.node,
+        "seconds": round(moved.seconds, 3),
+        "restart_clients": bool(moved.declared.clients),
+    }
+
+
+def _moved_text(moved: "MovedPod", undo: str) -> str:
+    plan = moved.declared
+    ready = f"Pod {plan.pod_name} is ready on node {moved.node} (took {moved.seconds:.1f}s)"
+    tainted = f"Node {plan.node} keeps its out-of-service taint. When it is back online, run:"
+    return screen.sections(
+        screen.headline(ready, "green"),
+        screen.paragraph(plan.clients),
+        screen.lines(
+            screen.suggestion("Check the state of your jobs:", plan.commands.sturdis("doctor")),
+            screen.suggestion(tainted, undo),
+        ),
+    )
