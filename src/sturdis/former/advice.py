@@ -1,7 +1,22 @@
-"""Advice on stalls that doctor now words for each client, in `health/doctor/options.toml`."""
+"""Advice and limits of doctor that were released as constants, and that it no longer uses."""
 
 LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
     "without a renewal"
 )
 CLOSE_WORKERS = "await worker.close() on SIGTERM"
+
+
+QUEUES_SHOWN, NOTES_SHOWN = 5, 8
+
+REMOVE_MISSING = (
+    "if redis.call('exists', KEYS[3]) == 1 then return 0 end "
+    "return redis.call('lrem', KEYS[1], 0, ARGV[1]) + redis.call('lrem', KEYS[2], 0, ARGV[1])"
+)
+REMOVE_SECOND = (
+    "local waiting = #redis.call('lpos', KEYS[1], ARGV[1], 'count', 0) "
+    "local active = #redis.call('lpos', KEYS[2], ARGV[1], 'count', 0) "
+    "local more = math.min(waiting, waiting + active - 1) "
+    "return more > 0 and redis.call('lrem', KEYS[1], more, ARGV[1]) or 0"
+)
+"""Scripts that earlier releases advised; `queues repair` has taken their place."""

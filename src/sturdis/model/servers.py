@@ -467,10 +467,7 @@ class Defect(Struct, frozen=True):
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
 
-_TORN = (
-    "if a crash interrupts a transaction, all later writes are lost at the second restart after "
-    "the crash"
-)
+_TORN = "if a crash interrupts a transaction, the second restart after it loses all later writes"
 _GUARD = f"use the Compose file or the manifests from `{sturdis()} render`"
 
 TORN_FIXED = Release("valkey", (9, 1, 2))

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Sequence
 from decimal import ROUND_CEILING, Decimal
 
-from sturdis.text.pasteable import as_text
+from sturdis.text.pasteable import as_text, split_commands
 
 _PARTS = re.compile(
     r"(?P<sign>[+-]?)(?P<number>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
@@ -102,7 +102,10 @@ def counted(number: int, noun: str, plural: str = "") -> str:
 
 
 def capitalized(text: str) -> str:
-    """Return one of our own sentences with a capital letter, unless a name like redis-0 leads."""
+    """Return one of our own sentences with a capital letter, unless a name or a command leads."""
+    prose, command = next(split_commands(text))
+    if command and not prose:
+        return text
     return text[:1].upper() + text[1:] if re.match(r"[a-z]+(?:[ ,:]|$)", text) else text
 
 

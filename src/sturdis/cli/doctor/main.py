@@ -47,6 +47,13 @@ if TYPE_CHECKING:
     help="Also explain the errors in this log file, or - for stdin. Can be repeated.",
 )
 @click.option(
+    "--queue",
+    "queues",
+    metavar="NAME",
+    multiple=True,
+    help="Report only on this queue, and on the server. Can be repeated.",
+)
+@click.option(
     "--data",
     type=click.Path(path_type=Path),
     metavar="DIR",
@@ -126,6 +133,7 @@ def command(
     html: str | None = None,
     expect: tuple[str, ...] = (),
     now: bool = False,
+    queues: tuple[str, ...] = (),
 ) -> int:
     """Find out why jobs are stuck, failing or missing.
 
@@ -137,6 +145,8 @@ def command(
     nodes = (node_is_off, node_returned)
     options = DoctorOptions(*nodes, data, append_only, heal, free_memory, promote, copies, logs)
     options.refuse_both(html=html is not None, target=target)
+    if queues:
+        options.refuse_queues(html=html is not None)
     spec, typed = named_spec(spec_file, environment), typed_spec(spec_file, environment)
     request = _no_server() if data else reach.anywhere(output, target, where, "doctor", typed=typed)
     if node_is_off is not None:
@@ -154,7 +164,8 @@ def command(
     if append_only or heal or free_memory:
         return _mend(output, request, spec, options, yes=yes, dry_run=dry_run)
     examine = partial(_examine, output, request, spec, options.folder(target, where), archive)
-    return examine(ignore, stated(expect, spec), logs=logs, html=html, verbose=verbose, now=now)
+    rules = stated(expect, spec)
+    return examine(ignore, rules, queues=queues, logs=logs, html=html, verbose=verbose, now=now)
 
 
 def _mend(
@@ -181,6 +192,7 @@ def _examine(
     ignore: tuple[str, ...],
     expect: tuple[str, ...],
     *,
+    queues: tuple[str, ...],
     logs: tuple[str, ...],
     html: str | None,
     verbose: bool,
@@ -188,7 +200,7 @@ def _examine(
 ) -> int:
     from sturdis.access.local import files
     from sturdis.cli.doctor import diagnoses
-    from sturdis.health.doctor import run
+    from sturdis.health.doctor import run, selection
 
     if logs:
         result = doctor_logs.diagnose(output, request, spec, logs, archive, ignore, expect=expect)
@@ -206,6 +218,8 @@ def _examine(
                 result, page = snapshot.examined(examine, None if data else request, spec, archive)
     warn_of_unused(output, ignore, diagnoses.subjects(result))
     warn_of_misspelled(output, expect, result)
+    if queues:
+        result = selection.only_queues(result, queues)
     status = diagnoses.show(output, result, verbose=verbose, now=now)
     if html is not None:  # last, so that a page that cannot be written does not hide the answer
         files.write_whole(html, page)
@@ -254,6 +268,21 @@ class DoctorOptions:
                 f"{named[0]} cannot be combined with {named[1]}",
                 why="each of these options runs a different task",
                 do="run the command once for each option",
+            )
+
+    def refuse_queues(self, *, html: bool) -> None:
+        """Refuse `--queue` with an option that covers the whole server.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        tasks = (self.node_is_off, self.node_returned, self.promote, self.copies, self.data)
+        if html or self.switches or self.heal or self.frees or any(tasks):
+            raise UsageError(
+                "usage",
+                "--queue cannot be combined with an option that covers the whole server",
+                why="--queue only limits the report that is printed",
+                do="remove --queue",
             )
 
     def folder(self, target: str | None, where: ClusterOptions) -> Path | None:

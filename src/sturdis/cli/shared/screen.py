@@ -15,6 +15,8 @@ from sturdis.text.units import visible
 
 INDENT = "  "
 
+DASH = "- "
+
 GAP = 2
 """Spaces between two columns."""
 
@@ -107,7 +109,14 @@ def problem(
 
 
 def finding(
-    label: str, code: str, title: str, *, seen: str = "", why: str = "", fix: str = ""
+    label: str,
+    code: str,
+    title: str,
+    *,
+    seen: str = "",
+    why: str = "",
+    fix: str = "",
+    indent: str = "",
 ) -> str:
     """Return a finding of `doctor`, or the result of a check of `verify`.
 
@@ -118,19 +127,35 @@ def finding(
         seen: The evidence. Several lines are a list or a quoted log.
         why: Sentences on the cause and the effect. A line that begins with "- " is a list item.
         fix: What to do, in the form that `pasteable.advice_lines` describes.
+        indent: Begins each line.
     """
     head = paint(f"{label}[{code}]", _LABEL_COLORS.get(label, "yellow"))
-    rows = _wrap(title, f"{head} ", INDENT)
+    inner = indent + INDENT
+    rows = _wrap(title, f"{indent}{head} ", inner)
     if seen:
         evidence = seen if "\n" in seen else with_period(seen)
-        rows += _wrap(evidence, f"{INDENT}Observed: ", 2 * INDENT)
+        rows += _wrap(evidence, f"{inner}Observed: ", inner + INDENT)
     for line in why.split("\n") if why else ():
-        if line.startswith("- "):
-            rows.append(bullets([line.removeprefix("- ")], 2 * INDENT))
+        if line.startswith(DASH):
+            rows.append(bullets([line.removeprefix(DASH)], inner + INDENT))
         else:
-            rows.append(paragraph(line, INDENT))
+            rows.append(paragraph(line, inner))
     if fix:
-        rows.append(advice(fix, "Fix:", INDENT))
+        rows.append(advice(fix, "Fix:", inner))
+    return "\n".join(rows)
+
+
+def item(text: str) -> str:
+    """Return one item of a list. Like advice, it may have several lines, commands and a sublist."""
+    inner = 2 * INDENT
+    rows: list[str] = []
+    for line, is_command in advice_lines(text):
+        if is_command:
+            rows.append(command(line, inner))
+        elif rows and line.startswith(DASH):
+            rows.append(bullets([line.removeprefix(DASH).removesuffix(".")], inner + INDENT))
+        else:
+            rows += _wrap(line, inner if rows else INDENT + DASH, inner)
     return "\n".join(rows)
 
 

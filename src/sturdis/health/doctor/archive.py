@@ -33,7 +33,7 @@ from sturdis.text import units
 if TYPE_CHECKING:
     from sturdis.access.kubernetes.api import Cluster
 
-NO_BACKUP = "there is no backup to restore deleted jobs from"
+NO_BACKUP = "there is no backup from which deleted jobs could be restored"
 
 SHOWN_LOSSES = 3
 """The finding describes this many of the newest losses; `restore` lists all."""
@@ -78,8 +78,8 @@ def with_deployed_archive(
     from sturdis.data.archive import deployed
 
     if not spec.archive.store:
-        start = f"{archive_advice(spec)}, then {_how_to_deploy(cluster.commands, stateful_set)}"
-        return found.plus(notes=[f"{NO_BACKUP}; to start one, {start}"])
+        deploy = _how_to_deploy(cluster.commands, stateful_set)
+        return found.plus(notes=[f"{NO_BACKUP}. To start one, {archive_advice(spec)}\n{deploy}"])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
         return found  # that is the finding `pod.archiver`
     try:
@@ -95,15 +95,14 @@ def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
     """Return the step that deploys a changed spec. `apply` refuses what another tool manages."""
     from sturdis.access.kubernetes import owners
 
-    if stateful_set is None:
-        return commands.sturdis("apply")
     # `render --env` would change which environment the Application deploys.
     for_render = dataclasses.replace(commands, environment=None)
-    if owners.helm_release(stateful_set):
-        return f"run {for_render.sturdis('render', '--helm')}, and upgrade the Helm release"
-    if owners.git_keeper(stateful_set, ()):
-        return f"run {for_render.sturdis('render')}, commit and push"
-    return commands.sturdis("apply")
+    if stateful_set and owners.helm_release(stateful_set):
+        render = for_render.sturdis("render", "--helm")
+        return f"Then render the chart, and upgrade the Helm release:\n  {render}"
+    if stateful_set and owners.git_keeper(stateful_set, ()):
+        return f"Then render the manifests, commit and push:\n  {for_render.sturdis('render')}"
+    return f"Then apply the change:\n  {commands.sturdis('apply')}"
 
 
 def _with_store(
@@ -139,9 +138,11 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     uncertain = [loss for loss in result.losses if not loss.is_certain]
     if newest := result.suspected or next(reversed(uncertain), None):
         command = list_losses(result.advice) or result.advice.archive("status")
-        found = found.plus(notes=[f"unknown: {newest.description}; see {command}"])
+        found = found.plus(
+            notes=[f"jobs may have been lost: {newest.description}\nFor details, run:\n  {command}"]
+        )
     notes = (*result.notes, *result.habits())
-    return found.plus(notes=[f"the backup: {note}" for note in notes])
+    return found.plus(notes=[f"backup: {note}" for note in notes])
 
 
 def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
@@ -157,34 +158,43 @@ def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagn
             return diagnoses
         if problems is None and not status.count_archivers(link):
             return diagnoses.plus(notes=[_no_backup(server, advice)])
-    note = f"an archiver follows the server; its store was not checked: {advice.archive('status')}"
+    note = (
+        "a backup process is connected, but the backup itself was not checked. To check it, run:\n"
+        f"  {advice.archive('status')}"
+    )
     return diagnoses.plus(notes=[note])
 
 
 def _no_backup(server: Reached, advice: Advice) -> str:
     if server.running:
-        return f"{NO_BACKUP}; to start one, give `up` the option --archive STORE"
+        return f"{NO_BACKUP}. To start one, pass --archive STORE to `up`"
     return (
-        "no backup was seen. A backup that works by exporting the queues is not visible on the "
-        "server: if you have one, name its store with --archive STORE. "
-        f"To start a backup: {advice.archive('run')}"
+        "no backup was detected. A backup in export mode is not visible on the server, so if you "
+        "have one, pass its location with --archive STORE. To start a backup, run:\n"
+        f"  {advice.archive('run')}"
     )
 
 
 def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
     newest = losses[::-1]
-    commands = [loss.advice for loss in newest[:SHOWN_LOSSES]]
+    direct = [loss.advice for loss in newest[:SHOWN_LOSSES]]
     if command := list_losses(advice):
-        commands.insert(0, f"{command}\nwhich lists the losses and asks; or undo one directly:")
+        fix = [f"restore them. This command shows a plan, and asks first:\n  {command}"]
+        fix += ("In a script, restore one loss directly:", *direct)
+    else:
+        fix = ["restore them:", *direct]
+    descriptions = [loss.description for loss in newest[:SHOWN_LOSSES]]
+    if older := newest[SHOWN_LOSSES:]:
+        descriptions.append(f"and {units.counted(len(older), 'earlier loss', 'earlier losses')}")
     tracked = tuple(map(_tracked, newest))
     return Diagnosis(
         "archive",
         Severity.SERIOUS,
         "the server has lost data that the backup holds",
-        units.joined((loss.description for loss in newest), SHOWN_LOSSES),
-        "Lost jobs do not run. The backup keeps them until they are restored, or given up. "
-        f"So {BEFORE_A_RESTART}.",
-        "\n".join(commands),
+        "\n".join(descriptions),
+        "The backup keeps the lost jobs until you restore them or acknowledge the loss. "
+        f"{units.capitalized(BEFORE_A_RESTART)}.",
+        "\n".join(fix),
         now=True,
         subjects=tuple(loss.subject for loss in tracked),
         losses=tracked,
@@ -195,7 +205,9 @@ def _tracked(loss: Loss) -> BackedUpLoss:
     places = [str(queue) for queue in loss.queues]
     if loss.kind in ("flush", "restart", "rollback"):
         places.append("")
-    return BackedUpLoss(f"the loss at {loss.id}", loss.time_ms / 1000, tuple(places))
+    return BackedUpLoss(
+        f"the loss at {loss.id}", loss.time_ms / 1000, tuple(places), loss.kind, loss.jobs
+    )
 
 
 def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
@@ -203,17 +215,15 @@ def _not_current(faults: Sequence[Fault], advice: Advice) -> Diagnosis:
         "archive",
         Severity.SERIOUS,
         "the backup is not current, or not restorable",
-        "; ".join(fault.message for fault in faults),
+        "\n".join(fault.message for fault in faults),
         "If the server's data were lost now, a restore would not bring all of it back.",
-        f"read the archiver's messages, then {advice.archive('status')}",
+        f"read the log of the backup process, then check the backup:\n  {advice.archive('status')}",
         faults=tuple(fault.code for fault in faults),
     )
 
 
 def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
-    return replace(
-        diagnoses, unseen=(*diagnoses.unseen, Unseen(f"the archive: {reason}", ("archive",)))
-    )
+    return replace(diagnoses, unseen=(*diagnoses.unseen, Unseen(f"backup: {reason}", ("archive",))))
 
 
 def _check_server(link: Link) -> tuple[str, ...] | None:
@@ -232,7 +242,7 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
         seconds += status.LONGEST_EVERY
     if stored is None or stored >= end:
         return ()
-    return (f"{end - stored} bytes are not stored after {seconds:.0f}s",)
+    return (f"{units.human_bytes(end - stored)} of changes were not stored within {seconds:.0f}s",)
 
 
 def _is_heard_from(link: Link) -> bool:

@@ -121,11 +121,13 @@ _OF_DOCTOR = {
     "repeat.legacy": Entry(Trait.SETTING),
     "restore.undone": Entry(Trait.NEEDS_ALL_QUEUES),
     "scripts.failing": Entry(),
+    "server.emptied": Entry(Trait.LOST_JOBS),
     "set.missing": Entry(),
     "set.scaled_down": Entry(),
     "volume.filling": Entry(Trait.RISK),
     "workers.busy": Entry(Trait.BLAMES_WORKERS, Trait.ONLY_DELAYS, Trait.NO_FETCH),
     "workers.clock": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
+    "workers.crashing": Entry(Trait.FAILS_JOBS),
     "workers.idle": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
     "workers.none": Entry(Trait.NO_FETCH),
     "workers.prefix": Entry(Trait.BLAMES_WORKERS, Trait.NO_FETCH),
@@ -217,7 +219,6 @@ _OF_WATCH = {
     "watch.digest": Entry(),
     "watch.heartbeat": Entry(),
     "watch.spec": Entry(),
-    "workers.crashing": Entry(Trait.FAILS_JOBS),
 }
 """The findings and events that only `watch` reports, since they need history."""
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from sturdis.health.doctor.diagnosis import OTHERWISE
 from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.health.doctor.judge import advice
 from sturdis.health.doctor.logs.kinds import Remedy
 
 UNKNOWN = "unknown"
@@ -120,22 +121,22 @@ class Library(NamedTuple):
 
     def change(self, *names: str) -> str:
         """Return the advice for some options of `options.toml`."""
-        return "\n".join(self.steps(Remedy(options=names)))
+        return advice.steps(*self.steps(Remedy(options=names)))
 
     def advice(self, causes: Sequence[Remedy], *then: str) -> str:
-        """Return the cure of the first cause that has one, further steps, and the other cures."""
-        cure = next(filter(None, map(self.steps, causes)), [])
-        first = dict.fromkeys((*cure, *then))
+        """Return the fix for the first cause that has one, further steps, and the other fixes."""
+        fix = next(filter(None, map(self.steps, causes)), [])
+        first = dict.fromkeys((*fix, *then))
         others = [step for step in self.steps(*causes) if step not in first]
-        return "\n".join((*first, *([OTHERWISE, *others] if others else ())))
+        return advice.steps(*first, *([OTHERWISE, *others] if others else ()))
 
     def _option_steps(self, option: Option) -> list[str]:
         steps = [self._worded(option.environment)]
         if self.may_be_n8n and "n8n" in option.environment:
-            steps.append(f"if this is n8n, {option.environment['n8n']}")
+            steps.append(f"if you use n8n, {option.environment['n8n']}")
         if self.client != "n8n" and (code := self._worded(option.code)):
             is_assumed = self.client == UNKNOWN and "ioredis" in option.code
-            steps.append(f"if they use ioredis, {code}" if is_assumed else code)
+            steps.append(f"if you use ioredis, {code}" if is_assumed else code)
         return steps
 
     def _worded(self, texts: Mapping[str, str]) -> str:

@@ -30,17 +30,23 @@ RISKS = ids_with(Trait.RISK)
 OTHER = "other"
 """The id by which `--ignore` matches an `Unseen` (a check that could not be made) without ids."""
 
-OUTCOMES_UNKNOWN = "ended is unknown: failed jobs may not be kept"
+OUTCOMES_UNKNOWN = "could not check whether jobs failed in"
 """Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
 get that note too, so it does not affect the exit status."""
 
 OTHER_ERRORS = "logs.other"
 """The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
+UNKNOWN_ERRORS = "logs.unknown"
+"""The same for logged errors of Redis or its clients that no rule knows."""
+
 HIDES_TROUBLE = frozenset(
-    {"activity", "connection", "masters", "queues", "queues.all", "server", "logs.unknown"}
+    {"activity", "connection", "masters", "queues", "queues.all", "server", UNKNOWN_ERRORS}
 )
 """The ids of the gaps behind which jobs may be stuck."""
+
+POSSIBLE = "Possible cause"
+"""Begins the part of `Diagnosis.why` that lists causes which the evidence cannot tell apart."""
 
 LESS_LIKELY = "Less likely causes:"
 """The line of `Diagnosis.why` after which the causes follow that the evidence does not favor."""
@@ -56,6 +62,10 @@ class BackedUpLoss(Struct, frozen=True):
     at: float
     places: tuple[str, ...]
     """Its queues, as in `Diagnosis.place`; an empty name stands for the server."""
+    kind: str = ""
+    """What deleted the jobs, such as `flush`; empty if unknown."""
+    jobs: int | None = None
+    """None if they were not counted."""
 
 
 class Diagnosis(Struct, frozen=True):
@@ -68,9 +78,9 @@ class Diagnosis(Struct, frozen=True):
     seen: str
     """The evidence."""
     why: str
-    """The likeliest cause, and the consequences. Further lines have other causes."""
+    """The consequences, and the likely cause or the possible ones."""
     do: str
-    """What to type next, the likeliest cure first."""
+    """The steps of the fix, one per line. A command is indented below its step."""
     node: str = ""
     """HOST:PORT of the affected Redis Cluster master; empty if not specific to one."""
     queue: str = ""
@@ -95,6 +105,8 @@ class Diagnosis(Struct, frozen=True):
     """The codes of what is wrong with the backup."""
     losses: tuple[BackedUpLoss, ...] = ()
     """The losses that the backup holds; each is also one of the `subjects`."""
+    caused_by: str = ""
+    """The id of another finding that probably causes this one; empty if the rule knows none."""
 
     @property
     def is_wrong_now(self) -> bool:
@@ -106,6 +118,11 @@ class Diagnosis(Struct, frozen=True):
         if self.severity is Severity.SERIOUS:
             return self.id not in RISKS
         return self.severity is Severity.CRITICAL
+
+    @property
+    def has_open_cause(self) -> bool:
+        """Whether the evidence favors none of the possible causes."""
+        return POSSIBLE in self.why
 
     def in_brief(self) -> "Diagnosis":
         """Return a copy without the less likely causes and their fixes, if it has any."""
@@ -148,6 +165,40 @@ class LoggedError(Struct, frozen=True):
     last: str
 
 
+class QueueState(Struct, frozen=True):
+    """A queue's row in doctor's table."""
+
+    queue: Queue
+    waiting: int = 0
+    active: int = 0
+    delayed: int = 0
+    failed: int = 0
+    workers: int | None = None
+    """None if the connections could not be listed, or do not show their queue."""
+    is_paused: bool = False
+    last_completion: float | None = None
+    """Seconds since one of its jobs completed; None if none was seen."""
+
+
+class Concern(Struct, frozen=True):
+    """A sign of a problem that is too weak for a finding. A note or a fact has the details."""
+
+    place: str
+    """As in `Diagnosis.place`; empty for the server."""
+    status: str
+    """For a queue, a word or two for the table. For the server, a clause for the first line."""
+
+
+class Moment(Struct, frozen=True):
+    """An entry of the timeline."""
+
+    at: float
+    """Seconds since the epoch."""
+    event: str
+    place: str = ""
+    """As in `Diagnosis.place`; empty for the server or a log."""
+
+
 class Diagnoses(Struct, frozen=True):
     """The problems of one deployment, and what could not be checked."""
 
@@ -179,6 +230,14 @@ class Diagnoses(Struct, frozen=True):
     """The queues whose jobs wait behind active ones that may hang, or may have no worker."""
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
+    states: Sequence[QueueState] = ()
+    concerns: Sequence[Concern] = ()
+    timeline: Sequence[Moment] = ()
+    """The events of the server, its queues and the logs, in no particular order."""
+    examined_at: float | None = None
+    """The server's time when it was examined, in seconds since the epoch."""
+    has_logs: bool = False
+    """Whether a log was read too."""
 
     def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
         """Return a copy with further problems, each at its rank, and further notes."""
@@ -213,26 +272,20 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def counts(self) -> str:
-        """A summary: `2 problems: 1 critical, 1 minor; 1 accepted`."""
-        accepted = len(self.accepted) + len(self.accepted_unseen)
-        return self._problems + (f"; {accepted} accepted" if accepted else "")
+        """A summary: `2 problems (1 critical, 1 minor), 1 ignored`."""
+        ignored = len(self.accepted) + len(self.accepted_unseen)
+        return self._problems + (f", {ignored} ignored" if ignored else "")
 
     @property
     def _problems(self) -> str:
         if not self.found:
-            gaps = {name for missing in self.unseen for name in missing.ids}
-            if gaps & {OTHER_ERRORS, "logs.unknown"}:
-                return "the log has errors that Sturdis cannot explain"
-            if any(name.startswith("logs.") for name in gaps):
-                return "undetermined: the log is empty, or could not be read in full"
-            if self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes):
-                return "no problems found, but not everything was visible"
-            return "no problems"
+            is_partial = self.unseen or any(OUTCOMES_UNKNOWN in note for note in self.notes)
+            return "no problems" + (" found, but not everything was checked" if is_partial else "")
         tally = Counter(diagnosis.severity for diagnosis in self.found)
-        parts = (f"{tally[rank]} {rank.value}" for rank in RANKS if tally[rank])
         if len(self.found) == 1:
             return f"1 problem ({self.found[0].severity.value})"
-        return f"{len(self.found)} problems: {', '.join(parts)}"
+        parts = (f"{tally[rank]} {rank.value}" for rank in RANKS if tally[rank])
+        return f"{len(self.found)} problems ({', '.join(parts)})"
 
 
 def ranked(found: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:

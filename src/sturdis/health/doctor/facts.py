@@ -83,6 +83,15 @@ class Reconnect(Struct, frozen=True):
     """Time from the opening of the old connection to that of the new one."""
 
 
+class Departure(Struct, frozen=True):
+    """A named connection that was closed while `doctor` sampled the server."""
+
+    client: Client
+    opened: float
+    """Seconds before the end of the sample, as is `closed`."""
+    closed: float
+
+
 class QueueSample(QueueSnapshot, frozen=True):
     """A queue's snapshot plus checks of a sample of its jobs. The sets of ids are partial."""
 
@@ -376,6 +385,9 @@ class ServerActivity(Struct, frozen=True, dict=True):
     reconnects: Sequence[Reconnect] = ()
     load: Load | None = None
     """CPU and command statistics; None if not measured."""
+    departures: Sequence[Departure] = ()
+    repeats: bool = False
+    """Whether this is a check of `watch`, which records the past instead of inferring it."""
 
     @property
     def seen_queues(self) -> Sequence[QueueSamples]:

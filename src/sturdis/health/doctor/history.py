@@ -14,6 +14,8 @@ LOCK_ERRORS = ("Missing lock for job ", "Lock mismatch for job ")
 
 WITHHELD = "[error text withheld]"
 
+HOUR, DAY = 3600, 86_400
+
 FEW = 3
 """Minimum number of jobs with the same outcome that counts as a pattern."""
 
@@ -71,6 +73,10 @@ class Job(Struct, frozen=True):
     """Whether its options remove it as soon as it has failed."""
     starts: int = 0
     """How often a worker has fetched it; 0 before BullMQ 5 and in Bull, which do not count that."""
+    holder: str = ""
+    """Identifies the worker that holds an active job's lock; empty if unknown."""
+    custom_backoff: str = ""
+    """The job's backoff type, unless that is built in."""
 
     @property
     def has_lock_error(self) -> bool:
@@ -159,6 +165,8 @@ class History(Struct, frozen=True):
     """Entries that its stream has ever had; None if not read, or the server does not count them."""
     read_ms: int = 0
     """The server's Unix time from which ages count."""
+    all_events: Sequence[Event] = ()
+    """The whole stream, which is read only if jobs have stalled and `events` is a part of it."""
 
     def time_ms(self, event: Event) -> int:
         """Return an event's Unix time in ms, which unlike its age is the same on every read."""
@@ -227,6 +235,12 @@ class History(Struct, frozen=True):
         """Seconds since each recent job completed."""
         ages = {job.id: job.finished for job in self.completed if job.finished is not None}
         return [*(ages | {event.job: event.age for event in self.of_kind("completed")}).values()]
+
+    @property
+    def stalls(self) -> dict[str, float]:
+        """Seconds since each sampled job last stalled. A job's start stands in for a lost event."""
+        ages = {job.id: job.started for job in self.jobs if job.stalls and job.started is not None}
+        return ages | {event.job: event.age for event in self.of_kind("stalled")}
 
     @property
     def last_work(self) -> float | None:

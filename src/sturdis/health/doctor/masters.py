@@ -1,6 +1,6 @@
 """Applies `doctor` to every master of a Redis Cluster."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import replace
 from typing import TypeVar
@@ -9,7 +9,7 @@ from msgspec import structs
 
 from sturdis.access.reach.reached import Reached
 from sturdis.errors import AccessError, DataError, TargetError
-from sturdis.health.doctor.diagnosis import Diagnoses, ranked
+from sturdis.health.doctor.diagnosis import Diagnoses, QueueState, ranked
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.judge.server import RunningServer
 from sturdis.health.doctor.observe import server as observe_server
@@ -111,9 +111,23 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
         ),
         queues=[queue for node in nodes for queue in node.queues],
         facts=[fact for node in nodes for fact in node.facts],
+        states=_merged_states(state for node in nodes for state in node.states),
+        concerns=[concern for node in nodes for concern in node.concerns],
+        timeline=[
+            moment if moment.place else structs.replace(moment, event=f"{name}: {moment.event}")
+            for name, node in named
+            for moment in node.timeline
+        ],
+        examined_at=max(filter(None, (node.examined_at for node in nodes)), default=None),
         doubtful=[place for node in nodes for place in node.doubtful],
         last_completion=min(filter(None, (node.last_completion for node in nodes)), default=None),
     )
+
+
+def _merged_states(states: Iterable[QueueState]) -> list[QueueState]:
+    """Return one row for each queue. Nodes without its keys may know its workers."""
+    by_size = sorted(states, key=lambda row: row.waiting + row.active + row.delayed + row.failed)
+    return list({state.queue: state for state in by_size}.values())
 
 
 def mend_each(

@@ -18,7 +18,7 @@ from sturdis.errors import TargetError, UsageError
 from sturdis.health.doctor import explain, masters, members
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
 from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
-from sturdis.health.doctor.judge import expected, jobs, nodes, refusals, vitals
+from sturdis.health.doctor.judge import expected, jobs, nodes, refusals, restarts, timeline, vitals
 from sturdis.health.doctor.judge import pod as doctor_pod
 from sturdis.health.doctor.judge import server as doctor_server
 from sturdis.health.doctor.judge.data import DataFiles
@@ -106,17 +106,26 @@ def _with_activity(
 ) -> Diagnoses:
     """Add what was seen of the queues, apart from their problems."""
     explain.log_queues(activity)
-    queues = () if isinstance(activity, Unseen) else activity.seen_queues
-    troubled = {diagnosis.place for diagnosis in result.found if diagnosis.is_wrong_now}
-    return replace(
+    result = replace(
         result,
         coverage=doctor_server.coverage_of(facts, activity),
         next_steps=jobs.next_steps(activity, commands),
-        queues=[samples.queue for samples in queues],
-        facts=() if isinstance(activity, Unseen) else tuple(vitals.unusual(activity, troubled)),
-        last_completion=vitals.last_completion(queues),
-        doubtful=() if isinstance(activity, Unseen) else tuple(vitals.doubtful(activity)),
         commands=commands,
+    )
+    if isinstance(activity, Unseen):
+        return result
+    troubled = {diagnosis.place for diagnosis in result.found if diagnosis.is_wrong_now}
+    failing = {diagnosis.place for diagnosis in result.found if diagnosis.id == "jobs.failing"}
+    return replace(
+        result,
+        queues=[samples.queue for samples in activity.seen_queues],
+        states=tuple(vitals.states(activity)),
+        facts=tuple(vitals.unusual(activity, troubled, failing)),
+        concerns=(*restarts.concerns(activity), *vitals.concerns(activity)),
+        doubtful=tuple(vitals.doubtful(activity)),
+        last_completion=vitals.last_completion(activity.seen_queues),
+        timeline=() if activity.repeats else tuple(timeline.moments(activity)),
+        examined_at=timeline.now_of(activity),
     )
 
 

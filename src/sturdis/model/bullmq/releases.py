@@ -75,6 +75,9 @@ def _table(*rows: _Row) -> tuple[Defect, ...]:
 SCHEDULERS = (5, 16, 0)
 """The release that introduced job schedulers."""
 
+DEDUPLICATION, MAX_STARTED_ATTEMPTS = (5, 17, 0), (5, 59, 0)
+"""The versions that introduced these options."""
+
 HEALS_DEDUPLICATION = (6, 3, 7)
 """From this release an add replaces a deduplication key whose job no longer exists."""
 
@@ -121,6 +124,11 @@ def version_of(release: str) -> Version | None:
     return int(major), int(minor), int(patch)
 
 
+def is_at_least(release: str, first: Version) -> bool:
+    """Return whether a version is known to be `first` or later. Old versions record none."""
+    return (version_of(release) or (0, 0, 0)) >= first
+
+
 def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
     """Return the known defects of a release such as `6.3.0` that stop its workers for good.
 
@@ -140,7 +148,7 @@ def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
 
 def heals_deduplication(release: str) -> bool:
     """Return whether an add of this release replaces a deduplication key whose job is gone."""
-    return (version_of(release) or (0, 0, 0)) >= HEALS_DEDUPLICATION
+    return is_at_least(release, HEALS_DEDUPLICATION)
 
 
 def _of(release: str, known: Sequence[Defect]) -> list[Defect]:

@@ -5,13 +5,13 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from sturdis.health.doctor.diagnosis import LESS_LIKELY, Diagnosis
+from sturdis.health.doctor.diagnosis import LESS_LIKELY, POSSIBLE, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import listed, printable
+from sturdis.text.units import capitalized, counted, listed, printable
 
 SHOWN = 5
 """Maximum number of ids listed in a message."""
@@ -26,8 +26,9 @@ def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> s
     """Return a Sturdis command for database `db`, or for the target's own if that is None."""
     if db is None:
         return commands.sturdis(verb, *words)
-    if commands.address is None:
-        return f"with a --target that ends in /{db}, {commands.sturdis(verb, *words)}"
+    if commands.address is None:  # only an address can select a database
+        placeholder = replace(commands, address=f"redis://HOST:PORT/{db}", context=None)
+        return placeholder.sturdis(verb, *words)
     target = replace(address.parse(commands.address), db=0, lone_user=False)  # it was printed
     named = f"{target}{'?db=' if target.path else '/'}{db}"  # an address prints without a 0
     return replace(commands, address=named).sturdis(verb, *words)
@@ -44,6 +45,17 @@ def since(activity: ServerActivity, age: float | None) -> float | None:
     return round(now - max(0, age), 3) if now and age is not None else None
 
 
+def steps(*parts: str) -> str:
+    """Join the steps of a fix that are not empty. All but the first get a capital letter."""
+    first, *others = [part for part in parts if part] or [""]
+    return "\n".join((first, *map(capitalized, others)))
+
+
+def sentences(*parts: str) -> str:
+    """Join the facts that are not empty, each as a sentence. The last one gets no period."""
+    return steps(*parts).replace("\n", ". ")
+
+
 def some(ids: Iterable[str]) -> str:
     """Format ids as a short sorted list, ending with the number of those left out."""
     # with a line end in it, an id could pass for advice
@@ -52,7 +64,7 @@ def some(ids: Iterable[str]) -> str:
 
 def jobs_are(count: int) -> str:
     """Return `1 job is` or `2 jobs are`."""
-    return "1 job is" if count == 1 else f"{count} jobs are"
+    return counted(count, "job is", "jobs are")
 
 
 def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
@@ -64,8 +76,8 @@ def possible(causes: Iterable[str]) -> str:
     """Return causes that the evidence cannot tell apart. All of them are always shown."""
     first, *others = causes
     if not others:
-        return f"Possible cause: {first}."
-    return "\n".join(("Possible causes:", *(f"- {cause}" for cause in (first, *others))))
+        return f"{POSSIBLE}: {first}."
+    return "\n".join((f"{POSSIBLE}s:", *(f"- {cause}" for cause in (first, *others))))
 
 
 def likely(cause: str, others: Iterable[str] = ()) -> str:

@@ -8,9 +8,9 @@ from sturdis.errors import closest
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import HOUR, History
 from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, since
-from sturdis.health.doctor.judge.outcomes import HOUR, failures_of, retry_advice
+from sturdis.health.doctor.judge.outcomes import failures_of, retry_advice
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands, shell_command

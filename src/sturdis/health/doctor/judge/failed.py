@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
 from sturdis.health.doctor.facts import QueueSamples
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import DAY, HOUR, History
 from sturdis.health.doctor.judge import outcomes
 from sturdis.health.doctor.judge.advice import SHOWN, queue_task, some
 from sturdis.model.bullmq.failures import FailureGroup, grouped
@@ -40,7 +40,7 @@ def notes(
 
 def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
     """Return a sort key that puts the queue first in which most jobs failed today."""
-    today = sum(group.jobs for group in groups if group.seconds < outcomes.DAY)
+    today = sum(group.jobs for group in groups if group.seconds < DAY)
     return -today, -sum(group.jobs for group in groups)
 
 
@@ -64,7 +64,7 @@ def _note(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Command
             "add them again"
         )
     share = outcomes.failure_share(queue)
-    if share and share.last < outcomes.HOUR:
+    if share and share.last < HOUR:
         head += f". {share.failed:,} of the last {counted(share.finished, 'job')} failed"
     lines = outcomes.group_lines(queue, groups, commands, GROUPS_SHOWN)
     return "\n".join((f"{queue.name}: {head}", *lines))
@@ -84,8 +84,8 @@ def _hides_outcomes(queue: QueueSamples) -> bool:
 
 def _unseen(queues: Sequence[QueueSamples]) -> str:
     note = (
-        f"how the jobs in {some(queue.name for queue in queues)} {OUTCOMES_UNKNOWN} (for example, "
-        "because of removeOnFail), and there is no event stream"
+        f"{OUTCOMES_UNKNOWN} {some(queue.name for queue in queues)}. There is no event stream, and "
+        "failed jobs may have been removed, for example by removeOnFail"
     )
     if published := [queue.published for queue in queues if queue.published]:
         failed = sum(len(heard.failures) for heard in published)

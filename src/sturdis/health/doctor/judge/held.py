@@ -7,7 +7,7 @@ from sturdis.health.doctor.clients import Library, library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History, Job
-from sturdis.health.doctor.judge import memory
+from sturdis.health.doctor.judge import memory, timeline
 from sturdis.health.doctor.judge.advice import jobs_are, on_key, possible, queue_task, since, some
 from sturdis.health.doctor.judge.workers import (
     CHECK_SECONDS,
@@ -53,7 +53,13 @@ def _stalled(
     )
     severity, why, do = _recovery(queue, activity, commands)
     causes = ["the worker stopped", "the worker lost its connection"]
-    if activity.workers_of(queue.queue) or activity.has_unnamed_clients:
+    if timeline.completes_steadily(queue, activity):
+        evidence += ". The only worker kept completing other jobs"
+        causes = [
+            "the worker got an error when it stored the job's result or failure",
+            "the processor moves its own job, or the lock is not being renewed",
+        ]
+    elif activity.workers_of(queue.queue) or activity.has_unnamed_clients:
         causes.append("the worker's event loop is blocked")
     yield Diagnosis(
         "jobs.stalled",

@@ -1,16 +1,17 @@
-"""Finds problems of queues, their workers, and other clients."""
+"""Finds the problems of queues and their workers."""
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
+from sturdis.health.doctor.facts import KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.judge import (
     abandoned,
     connections,
+    crashes,
     defects,
     expected,
     failed,
@@ -18,12 +19,21 @@ from sturdis.health.doctor.judge import (
     integrity,
     load,
     misuse,
+    mixed_workers,
     outcomes,
+    restarts,
     trends,
     waiting,
-    workers,
 )
-from sturdis.health.doctor.judge.advice import SHOWN, on_key, possible, queue_task, some
+from sturdis.health.doctor.judge.advice import (
+    SHOWN,
+    on_key,
+    possible,
+    queue_task,
+    sentences,
+    some,
+    steps,
+)
 from sturdis.health.doctor.judge.outcomes import FAILED_SECONDS, FAILING_PERCENT
 from sturdis.model import replies
 from sturdis.model.bullmq.problems import Kind, Problem
@@ -31,24 +41,19 @@ from sturdis.model.bullmq.queues import SPARE_IDS, Queue
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.precautions import RESTORE_FIRST
-from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import human_bytes, printable
+from sturdis.text.units import counted, printable
 
 logger = Logger(__name__)
 
 __all__ = [
-    "FAILED_SECONDS", "FAILING_PERCENT", "SHOWN", "diagnose_clients", "diagnose_queues",
+    "FAILED_SECONDS", "FAILING_PERCENT", "SHOWN", "diagnose_queues",
     "queue_notes",
 ]  # fmt: skip
 
-QUEUES_SHOWN = 5
-"""Unused; kept because earlier releases exported it."""
-
-NOTES_SHOWN = 8
-
-REFUSED_WRITES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
+CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled")
+"""Findings whose advice is to start or restart workers, which does not help in a crash loop."""
 
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
@@ -61,19 +66,18 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
         finding for finding in load.diagnose(activity, commands) if isinstance(finding, Diagnosis)
     )
     yield from _flushed(activity, commands)
+    yield from restarts.diagnose(activity, commands)
     yield from abandoned.diagnose(activity, commands)
     yield from _failing_scripts(activity, commands)
 
 
 def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
     """Return what to try if jobs are stuck and the server shows no cause."""
-    logs = f"{commands.sturdis('doctor', '--logs', 'FILE')}    explains the application's errors"
     if not isinstance(activity, Unseen) and activity.coverage.is_complete and not activity.queues:
-        return "compare the address with the application's: this server has no queue", logs
+        return ("check that your application uses the same address, including its database",)
     return (
-        logs,
-        f"{commands.sturdis('queues show', 'QUEUE')}    shows whose workers take its jobs",
-        f"{commands.sturdis('queues show', 'QUEUE', 'JOB')}    says where one job is, and why",
+        f"list the workers of a queue:\n  {commands.sturdis('queues show', 'QUEUE')}",
+        f"find out where one job is, and why:\n  {commands.sturdis('queues show', 'QUEUE', 'JOB')}",
     )
 
 
@@ -87,30 +91,17 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
             notes.append(finding)
         else:
             finding_ids.setdefault(queue, set()).add(finding.id)
-    if (more := len(notes) - NOTES_SHOWN) > 0:
-        notes[NOTES_SHOWN:] = [f"{more} more notes on queues are not shown"]
     left = {queue.queue for queue in abandoned.unused_queues(activity)}
     used = [queue for queue in queues if queue.queue not in left or queue.failed_jobs]
     notes += failed.notes(used, finding_ids, commands)
-    notes += workers.second_workers(queues, activity)
-    unused = activity.unused_by_producers
-    # Adds that the server refuses leave no job either.
-    is_refusing = any(replies.errors(activity.after, word) for word in REFUSED_WRITES)
+    notes += mixed_workers.second_workers(queues, activity)
+    notes += restarts.notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:
         if not _has_had_queues(activity):  # otherwise `keys.flushed` says it
-            notes.append(
-                f"this server has no queue, and a client has emptied it ({_flush_calls(activity)})"
-                f"; {RESTORE_FIRST}"
-            )
-    elif unused and is_empty:
-        refused = "it has refused writes, " if is_refusing else ""
-        notes.append(
-            f"workers listen to {some(map(str, unused))}, but no job was ever added on this "
-            f"server: {refused}producers may use another one, or it has lost its data, and with it "
-            "the schedulers, which the application then has to add again"
-        )
-    else:
+            emptied = f"this server has no queues, and a client has run {_flush_calls(activity)}"
+            notes.append(sentences(emptied, RESTORE_FIRST))
+    elif not restarts.is_unused(activity):
         notes += connections.missing_producers(activity)
     notes += (finding for finding in load.diagnose(activity, commands) if isinstance(finding, str))
     if isinstance(activity.check, KeyCheck) and queues:
@@ -160,6 +151,9 @@ def _of_queue(
     if not sees_workers:
         logger.debug("%s: workers are not checked on a replica, or with keyPrefix", queue.name)
     flow = list(_of_flow(queue, activity, commands)) if sees_workers else []
+    if sees_workers and (crashing := crashes.diagnose(queue, activity, commands)):
+        diagnoses = (item for item in flow if isinstance(item, Diagnosis))
+        flow = [crashing, *(item for item in diagnoses if item.id not in CRASH_SYMPTOMS)]
     ended = list(outcomes.diagnose(queue, activity, commands))
     flow = _one_stall(flow, ended)
     if Kind.KEY_TYPE not in kinds:
@@ -197,8 +191,9 @@ def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
         return finding
     return replace(
         finding,
-        why=f"A script that fails on the key of the wrong type can stop a worker. {finding.why}",
-        do=f"first do as keys.type says; then {finding.do}",
+        why=f"A script that fails on the key with the wrong type can stop a worker.\n{finding.why}",
+        do=steps("fix the key with the wrong type first (see the keys.type finding)", finding.do),
+        caused_by="keys.type",
     )
 
 
@@ -227,7 +222,7 @@ def _of_flow(
             yield why
         yield from overlong
         yield from trends.starved(queue, commands, activity)
-        yield from workers.odd_ones(queue, activity)
+        yield from mixed_workers.odd_ones(queue, activity)
     yield from holding
 
 
@@ -239,22 +234,29 @@ def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[D
     is_stopped = any(queue.stands_still and not queue.after.is_worked_on for queue in queues)
     if not queues or not (after > before or (after and wrong_type and is_stopped)):
         return
-    causes = ["different releases of BullMQ or Bull use one queue"]
+    causes = ["different versions of BullMQ or Bull use the same queue"]
     # Redis 6 counts every error within a script as ERR.
     if wrong_type or activity.after.get("redis_version", "").startswith("6."):
-        causes.append("another program or a jobId has taken a key of a queue")
+        causes.append("another program, or a job with a custom jobId, overwrote a queue's key")
     problems = activity.check.problems if isinstance(activity.check, KeyCheck) else ()
-    if not any(problem.kind is Kind.KEY_TYPE for problem in problems):
-        causes.append("the scripts are another application's")
+    has_wrong_key = any(problem.kind is Kind.KEY_TYPE for problem in problems)
+    if not has_wrong_key:
+        causes.append("the scripts belong to another application")
     yield Diagnosis(
         "scripts.failing",
         Severity.SERIOUS if after > before else Severity.MINOR,
-        "Lua scripts fail on the server" if after > before else "Lua scripts have failed earlier",
-        f"{after} have failed, {max(0, after - before)} of them within {activity.seconds:.1f}s",
-        f"A job is then not added, fetched or finished, and its worker may end. {possible(causes)}",
-        f"{commands.sturdis('queues check')}    names keys that do not belong\n"
-        "the log of workers and producers may have the message; run one release everywhere",
+        "Lua scripts are failing on the server" if after > before else "Lua scripts failed earlier",
+        f"{counted(after, 'script call')} failed since the server started, "
+        f"{max(0, after - before):,} of them during a {activity.seconds:.1f}s sample",
+        "When a script fails, its job is not added, picked up or finished, and the worker may "
+        f"exit.\n{possible(causes)}",
+        steps(
+            f"look for keys with the wrong type:\n  {commands.sturdis('queues check')}",
+            "look for the error message in the logs of your workers and producers",
+            "use the same version of BullMQ everywhere",
+        ),
         is_over=after <= before,
+        caused_by="keys.type" if has_wrong_key else "",
     )
 
 
@@ -273,34 +275,40 @@ def _has_had_queues(activity: ServerActivity) -> bool:
 
 
 def _flush_calls(activity: ServerActivity) -> str:
-    return ", ".join(f"{name.upper()}: {count}" for name, count in activity.flushes.items())
+    calls = (
+        f"{name.upper()} {'once' if count == 1 else f'{count:,} times'}"
+        for name, count in activity.flushes.items()
+    )
+    return " and ".join(calls)
 
 
 def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     if not activity.flushes or not _has_had_queues(activity):
         return
-    calls = _flush_calls(activity)
+    evidence = f"clients ran {_flush_calls(activity)} since the server's statistics were last reset"
     if not activity.queues and activity.coverage.is_complete:
-        calls += "; the server has served queues, and none is left"
+        evidence += ". The server had queues before, and none is left"
     queues = activity.seen_queues
-    schedules = "calls upsertJobScheduler() or adds repeatable jobs"
-    limits = ". Set a global concurrency or rate limit again, too"
     has_bullmq = any(not queue.after.is_of_bull for queue in queues)
     has_bull = bool(queues) or "cmdstat_publish" in activity.after
-    if has_bull and not has_bullmq and "cmdstat_xadd" not in activity.after:
-        schedules, limits = "adds repeatable jobs", ""
+    is_bull = has_bull and not has_bullmq and "cmdstat_xadd" not in activity.after
+    schedules = "repeatable jobs" if is_bull else "job schedulers or repeatable jobs"
     yield Diagnosis(
         "keys.flushed",
         Severity.SERIOUS,
-        "a client has emptied a database",
-        f"calls since the server's statistics began: {calls}",
-        "That deletes all jobs and schedulers without a trace; the server does not record when, "
-        "nor in which database. The reset() or clear() of a cache library often does it. "
-        "So does a restore with --replace, and then nothing is wrong.",
-        "give caches another server, or deny flushall and flushdb to their user\n"
-        f"restart the application that {schedules}: until it does so again, no scheduled job "
-        f"runs{limits}\n"
-        f"{commands.redis('config', 'resetstat')}    ends this finding if it was intended",
+        "a client emptied a database",
+        evidence,
+        "A flush deletes all jobs and schedulers. The server does not record when it happened, or "
+        "in which database. The reset() or clear() method of a cache library often does this. So "
+        "does a restore with --replace, in which case nothing is wrong.",
+        steps(
+            "move caches to another server, or deny FLUSHALL and FLUSHDB to their user",
+            f"restart the application that adds your {schedules}. No scheduled job runs until it "
+            "adds them again",
+            "" if is_bull else "if you use a global concurrency or rate limit, set it again too",
+            f"if the flush was intended, clear this finding:\n  "
+            f"{commands.redis('config', 'resetstat')}",
+        ),
     )
 
 
@@ -309,15 +317,19 @@ def _counter(queue: QueueSamples, commands: Commands) -> Iterator[Diagnosis]:
     behind = highest - queue.after.counter
     if behind <= 0:
         return
-    causes = ("a restore or power cut set it back", "it was deleted or evicted")
+    causes = (
+        "a restore or a power failure set the counter back",
+        "the counter was deleted or evicted",
+    )
+    advance = on_key(commands, queue.queue, "incrby", "id", str(behind + SPARE_IDS))
     yield Diagnosis(
         "ids.behind",
         Severity.CRITICAL,
-        "new jobs will overwrite old ones",
-        f"{queue.name}: its id counter is at {queue.after.counter}, but a job has id {highest}",
-        "The counter hands out ids that are in use, and a new job then replaces the data of the "
-        f"old one. {possible(causes)}",
-        on_key(commands, queue.queue, "incrby", "id", str(behind + SPARE_IDS)),
+        "new jobs will overwrite existing jobs",
+        f"{queue.name}: the ID counter is at {queue.after.counter}, but a job has the ID {highest}",
+        "The counter will assign IDs that are already in use, and each new job will replace the "
+        f"data of an existing job.\n{possible(causes)}",
+        f"advance the counter:\n  {advance}",
         kind=Kind.COUNTER_BEHIND.value,
     )
 
@@ -326,29 +338,31 @@ def _misplaced(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     """Yield missing and duplicate jobs at the ends of the lists, which a key sample may miss."""
-    check = f"{queue_task(commands, 'check', queue.queue)}    finds all of them, and the repair"
+    check = queue_task(commands, "check", queue.queue)
+    fix = f"find all affected jobs, and the command that repairs them:\n  {check}"
     if ids := queue.before.missing & queue.after.missing:
-        causes = ["it was deleted, evicted or has expired"]
+        causes = ["the job's hash was deleted or evicted, or it expired"]
         if library_of(queue, activity).may_be_ioredis:
-            causes.append("ioredis' keyPrefix put it elsewhere")
+            causes.append("the ioredis keyPrefix option stored the hash under another key")
         yield Diagnosis(
             "jobs.missing",
             Severity.SERIOUS,
-            "lists contain jobs without data",
-            f"{queue.name}: {len(ids)} ids without a job's hash: {some(ids)}",
-            f"A worker that fetches such a job cannot finish it. {possible(causes)}",
-            check,
+            "queued jobs have no data",
+            f"{queue.name}: {counted(len(ids), 'ID has', 'IDs have')} no job hash: {some(ids)}",
+            f"A worker that picks up such a job cannot finish it.\n{possible(causes)}",
+            fix,
             kind=Kind.JOB_MISSING.value,
         )
     if ids := queue.before.twice & queue.after.twice:
-        causes = ["the id counter was set back", "the job's data was lost and its id added again"]
+        causes = ["the ID counter was set back", "the job's data was lost, and its ID added again"]
         yield Diagnosis(
             "jobs.twice",
             Severity.SERIOUS,
-            "jobs are in the lists twice",
-            f"{queue.name}: {len(ids)} ids more than once in wait or active: {some(ids)}",
-            f"Such a job runs twice. {possible(causes)}",
-            check,
+            "jobs are listed twice",
+            f"{queue.name}: {counted(len(ids), 'ID is', 'IDs are')} in the waiting or active list "
+            f"more than once: {some(ids)}",
+            f"Such a job runs twice.\n{possible(causes)}",
+            fix,
             kind=Kind.JOB_TWICE.value,
         )
 
@@ -356,142 +370,16 @@ def _misplaced(
 def _legacy(queue: QueueSamples) -> Iterator[Diagnosis]:
     if not queue.after.legacy or queue.after.is_of_bull:
         return
+    examples = ", ".join(map(printable, queue.after.legacy[:2]))
     yield Diagnosis(
         "repeat.legacy",
         Severity.MINOR,
-        "repeatable jobs have the format of an older BullMQ",
-        f"{queue.name}: {len(queue.after.legacy)}: "
-        + ", ".join(map(printable, queue.after.legacy[:2])),
-        "BullMQ 6 refuses them (Legacy repeatable job metadata is not supported).",
-        "with BullMQ 5, before you switch to 6: queue.upsertJobScheduler for each, then "
-        "queue.removeRepeatableByKey",
+        "repeatable jobs use the format of an older BullMQ version",
+        f"{queue.name}: {counted(len(queue.after.legacy), 'repeatable job')}, such as {examples}",
+        'BullMQ 6 rejects them with "Legacy repeatable job metadata is not supported".',
+        "before you upgrade to BullMQ 6, use BullMQ 5.16 or later to call "
+        "queue.upsertJobScheduler() for each of them, and then queue.removeRepeatableByKey()",
     )
 
 
-REMOVE_MISSING = (
-    "if redis.call('exists', KEYS[3]) == 1 then return 0 end "
-    "return redis.call('lrem', KEYS[1], 0, ARGV[1]) + redis.call('lrem', KEYS[2], 0, ARGV[1])"
-)
-REMOVE_SECOND = (
-    "local waiting = #redis.call('lpos', KEYS[1], ARGV[1], 'count', 0) "
-    "local active = #redis.call('lpos', KEYS[2], ARGV[1], 'count', 0) "
-    "local more = math.min(waiting, waiting + active - 1) "
-    "return more > 0 and redis.call('lrem', KEYS[1], more, ARGV[1]) or 0"
-)
-"""Scripts that earlier releases advised; `queues repair` has taken their place."""
-
-CHURN = 10.0
-"""Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
-
-LEAKED = 100
-"""Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
-RedisConnectionsHigh has the same threshold."""
-
-LEAK_IDLE = 60
-"""Seconds without a command from which a connection is idle."""
-
-UNREAD = 16 << 20
-"""Minimum size of a client's output buffer that is reported, in bytes."""
-
-MONITOR = "O"
-"""The flag of a connection in MONITOR mode."""
-
-
-def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield the problems of clients: too many connections, unread replies, missing names."""
-    clients = activity.seen_clients
-    yield from _churn(activity, commands)
-    yield from _leak(clients, commands)
-    yield from _unread(clients, commands)
-    # Early releases of Bull 3 name another connection of a worker than the one that fetches.
-    queues = activity.seen_queues
-    of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
-    hosts = {client.host for named in of_bull for client in named}
-    others = [
-        client for client in clients if client.host not in hosts or client.command != "brpoplpush"
-    ]
-    yield from _nameless(others, commands)
-
-
-def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    more = activity.number("connected_clients") - int(activity.before.get("connected_clients", "0"))
-    ended = activity.risen("total_connections_received") - more  # a growing pool is no churn
-    ended -= _health_checks(activity)
-    if not activity.seconds or ended / activity.seconds < CHURN:
-        return
-    yield Diagnosis(
-        "clients.churn",
-        Severity.MINOR,
-        "clients reconnect all the time",
-        f"{ended} connections were closed and reopened within {activity.seconds:.1f}s",
-        "An application creates a Queue per request, a probe runs without a pause, or workers keep "
-        "losing their connection. Each connection costs a handshake, and over TLS much more.",
-        "create one Queue and keep it\n"
-        f"{commands.redis('client', 'list')}    shows new ones with age=0",
-    )
-
-
-def _health_checks(activity: ServerActivity) -> int:
-    """Return at most how many of the new connections were proxies' checks; BullMQ sends no ROLE."""
-    calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
-    return round(CONNECTIONS_PER_ROLE * max(0, calls))
-
-
-def _leak(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    idle = [
-        client
-        for client in clients
-        if not client.name and not client.blocks and client.idle >= LEAK_IDLE
-    ]
-    for host, count in Counter(client.host for client in idle).most_common(1):
-        if count < LEAKED:
-            return
-        limit = commands.redis("config", "set", "timeout", "N")
-        yield Diagnosis(
-            "clients.leak",
-            Severity.MINOR,
-            "one host holds many idle connections",
-            f"{count} of {len(clients)} connections are from {host}, have no name, and have been "
-            f"idle for {LEAK_IDLE}s",
-            "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
-            "growing, an application creates a Queue per request and never closes it.",
-            "create one Queue and keep it\n"
-            f"until then, restart that application: {limit} would disconnect workers too",
-        )
-
-
-def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    slow = [client for client in clients if client.pending >= UNREAD or MONITOR in client.flags]
-    if not slow:
-        return
-    worst = max(slow, key=lambda client: client.pending)
-    doing = "watches every command (MONITOR)" if MONITOR in worst.flags else "does not read"
-    yield Diagnosis(
-        "clients.slow",
-        Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
-        "a client makes the server buffer replies",
-        f"{worst.address} {worst.name} {doing}: {human_bytes(worst.pending)} are buffered for it",
-        "Unread replies stay in the server's memory, and take room from jobs.",
-        commands.redis("client", "kill", "addr", worst.address),
-    )
-
-
-def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
-    nameless = [client for client in clients if client.is_nameless_worker]
-    if not nameless:
-        return
-    kinds = Counter(
-        f"{client.command} by {client.library or 'an unknown library'}" for client in nameless
-    )
-    yield Diagnosis(
-        "clients.contract",
-        Severity.MINOR,
-        "workers have no name",
-        f"{len(nameless)} connections: "
-        + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
-        "BullMQ names its workers' connections, so that they can be counted by queue. Bull 3, a "
-        "client without CLIENT SETNAME, or an ACL that forbids it leaves them unnamed, and nobody "
-        "can see whether a queue has workers.",
-        f"{commands.redis('client', 'list')}    shows where they come from; if an ACL applies "
-        "to them, allow +client|setname\nlet the library open its own connections",
-    )
+former.forward(__name__)

@@ -70,7 +70,10 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
     for other in deployment.stranded:
         if isinstance(other.node, dict) and other.node["metadata"]["name"] not in named:
             named.add(other.node["metadata"]["name"])
-            yield replace(_silent(other, other.node), severity=Severity.SERIOUS)
+            # After a failover, another pod serves the jobs and only a replica is missing.
+            is_served = not isinstance(deployment.server, Unseen)
+            stranded = _silent(other, other.node)
+            yield replace(stranded, severity=Severity.SERIOUS, now=not is_served)
     for declared in deployment.declared:
         if is_ready(declared):
             yield _returned(deployment, declared["metadata"]["name"])

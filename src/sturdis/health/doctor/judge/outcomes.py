@@ -1,4 +1,4 @@
-"""Finds jobs that end badly: they fail, stall, are retried in vain, or are never added."""
+"""Finds jobs that end badly: they fail, stall, or are retried in vain."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -6,30 +6,45 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Failures, QueueSamples, ServerActivity
-from sturdis.health.doctor.history import FEW, LOCK_ERRORS, History, is_scheduled
-from sturdis.health.doctor.judge.advice import as_history, possible, queue_task, since, some
+from sturdis.health.doctor.history import DAY, FEW, HOUR, LOCK_ERRORS, History
+from sturdis.health.doctor.judge import adds, timeline
+from sturdis.health.doctor.judge.advice import (
+    as_history,
+    jobs_are,
+    possible,
+    queue_task,
+    sentences,
+    since,
+    steps,
+)
 from sturdis.health.doctor.judge.held import SAME_TIME_SECONDS
 from sturdis.health.doctor.logs import kinds
-from sturdis.health.doctor.logs.evidence import likely_causes
+from sturdis.health.doctor.logs.evidence import explanation, likely_causes
+from sturdis.model.bullmq import releases
 from sturdis.model.bullmq.failures import FailedJob, FailureGroup, grouped, left_out, not_read
 from sturdis.model.bullmq.signature import headline
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import counted, lasting, printable
+from sturdis.text.units import capitalized, counted, lasting, printable
 
 FAILING_PERCENT = 50
-"""Minimum share of failures among finished jobs for `jobs.failing`."""
+"""Share of failures among finished jobs from which `jobs.failing` is critical."""
+
+MANY_PERCENT, MANY_JOBS = 20, 10
+"""Share and number of failures, the latest within an hour, from which it is serious."""
+
+GROUPS_SHOWN = 3
+"""Number of different errors that a finding describes. `queues show` has all of them."""
 
 FAILED_SECONDS = 7 * 86_400
 """A queue's failure rate is ignored once its newest failure is older than this."""
 
 RAISED_COUNTER = 1_000_000
 """An id counter this high is not used as a job count: a restore or migration may have raised it."""
-
-HOUR, DAY = 3600, 86_400
 
 STALLED = "job stalled more than allowable limit"
 
@@ -53,40 +68,45 @@ class KnownError(NamedTuple):
 KNOWN_ERRORS: Sequence[KnownError] = (
     KnownError(
         NO_HANDLER,
-        "Bull gives a job to any process that handles the queue, and fails it there if that one "
+        "Bull gives a job to any process that handles the queue. The job fails if that process "
         "has no handler for the job's name.",
-        "call queue.process for every job name, or for '*', in every process that handles the "
-        "queue; give another deployment on this Redis its own database",
+        "call queue.process() for every job name, or for '*', in every process that handles the "
+        "queue\nIf another deployment shares this Redis server, give it its own database",
     ),
     KnownError(
         "Unexpected exit code",
-        "The child process of a sandboxed processor ended during the job: by SIGKILL (often the "
-        "kernel, at a memory limit), SIGABRT (often Node's heap limit), or process.exit().",
-        "look into the workers' log and memory limit; with less concurrency they need less",
+        "The child process of a sandboxed processor exited during the job. SIGKILL usually means "
+        "that it reached a memory limit, and SIGABRT that it reached Node's heap limit. The "
+        "processor may also have called process.exit().",
+        "check the workers' log and their memory limit. A lower concurrency needs less memory",
     ),
     KnownError(
         "No function is exported in processor file",
-        "The file of a sandboxed processor does not export the processor.",
-        "export it as module.exports, or as the default export",
+        "The file of a sandboxed processor does not export the processor function.",
+        "export the function as module.exports, or as the default export",
     ),
     KnownError(
         "job started more than allowable limit",
-        "Workers fetched these jobs more often than maxStartedAttempts allows: each stall, rate "
-        "limit and moveToDelayed counts.",
-        "raise maxStartedAttempts, or put jobs back less often",
+        "Workers started these jobs more often than maxStartedAttempts allows. Every stall, rate "
+        "limit and call of moveToDelayed() causes another start.",
+        "increase maxStartedAttempts, or move jobs back to the queue less often",
     ),
     KnownError(
         "Promise timed out",
-        "The jobs ran longer than their timeout option. Bull fails them, but does not stop them.",
-        "raise the timeout, or find what the jobs wait for",
+        "The jobs ran longer than their timeout option. Bull marks such jobs as failed, but does "
+        "not stop them.",
+        "increase the timeout, or find out what the jobs are waiting for",
     ),
 )
 
 _LIBRARY_ERRORS = (STALLED, *(known.sign for known in KNOWN_ERRORS))
 
-RECOVERED = "jobs failed earlier, and newer ones succeed"
+RECOVERED = "jobs failed earlier, but newer jobs succeed"
 MIN_COMPLETED_SINCE = 10
 """Jobs that must have completed since the last failure for the failures to be over."""
+
+CHANCE_FACTOR = 5
+"""Failures are over once this many of them would have been expected, and none occurred."""
 
 CURED_SECONDS = 600
 """Time without a stall or an error of the library after which these may be over."""
@@ -116,8 +136,7 @@ def diagnose(
         yield from _failing(queue, failures, activity, commands)
     yield from _retrying(queue, history, activity, commands)
     yield from _looping(queue, history, activity, commands)
-    yield from _ignored(queue, history, activity, commands)
-    yield from _dropped(queue, history)
+    yield from adds.diagnose(queue, activity, commands)
 
 
 def _is_of_library(failure: Failure, history: History) -> bool:
@@ -131,14 +150,24 @@ def _has_recovered(history: History, faults: Sequence[float]) -> bool:
     return later >= max(MIN_COMPLETED_SINCE, between)
 
 
+def has_stopped(queue: QueueSamples, share: Failures) -> bool:
+    """Return whether so many jobs have completed since the last failure that it is no chance."""
+    history, failures = queue.history or History(), failures_of(queue)
+    last = failures[0].age if failures else share.last
+    later = sum(age < last for age in history.completions)
+    # If one job in five fails, ten successes in a row are common.
+    return later >= max(MIN_COMPLETED_SINCE, CHANCE_FACTOR * share.finished / share.failed)
+
+
 def completed_since(history: History, age: float) -> str:
-    """Say how many jobs have completed since a fault, so that a user sees whether a cure worked."""
+    """Say how many jobs have completed since a fault, so that a user sees whether a fix worked."""
     jobs = sum(completion < age for completion in history.completions)
     # Only the newest events and jobs are read, and Bull leaves no trace of a removed one.
     is_exact = bool(history.events) and history.events[0].age >= age
     if not jobs:
-        return "no job has completed since" if is_exact else "no later job was seen to complete"
-    return f"{'' if is_exact else 'at least '}{counted(jobs, 'job')} completed since"
+        return "no job has completed since" if is_exact else "no later completion was found"
+    have = counted(jobs, "job has", "jobs have")
+    return f"{'' if is_exact else 'at least '}{have} completed since"
 
 
 def failures_of(queue: QueueSamples) -> list[Failure]:
@@ -176,20 +205,20 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
     """Return how to run the failed jobs of a queue again."""
     if not queue.failed_jobs:
         return (
-            "no failed job is kept, as with removeOnFail or after a clean; restore the file of "
-            "`queues clean` if there is one, and otherwise their producer has to add them again"
+            "the failed jobs were removed, for example by removeOnFail, so their producer must add "
+            "them again. If `queues clean` removed them, restore its file instead"
         )
-    retry = f"{queue_task(commands, 'retry', queue.queue, *filters)}    then processes them again"
-    return f"{retry}; {HOLD_THEIR_IDS}" if _has_custom_ids(queue) else retry
+    retry = f"then retry the failed jobs:\n  {queue_task(commands, 'retry', queue.queue, *filters)}"
+    return steps(retry, HOLD_THEIR_IDS if _has_custom_ids(queue) else "")
 
 
 def promote_advice(queue: QueueSamples, commands: Commands) -> str:
     """Return how to end the backoff of all jobs, and to leave other delayed jobs alone."""
     promote = queue_task(commands, "promote", queue.queue, "--where", "attempts > 0")
-    return f"{promote}    then skips the backoff of all jobs that have failed an attempt"
+    return f"then skip the backoff of all jobs that have failed an attempt:\n  {promote}"
 
 
-HOLD_THEIR_IDS = "while they are kept as failed, an add with their jobId is ignored"
+HOLD_THEIR_IDS = "as long as a failed job is stored, adding a job with the same jobId has no effect"
 
 
 def _has_custom_ids(queue: QueueSamples) -> bool:
@@ -205,25 +234,29 @@ def group_lines(
         # An error is the application's text, so it never shares a line with a command.
         yield str(group)
         if group.signature in kept:
-            yield queue_task(commands, "retry", queue.queue, "--signature", group.signature)
+            retry = queue_task(commands, "retry", queue.queue, "--signature", group.signature)
+            yield f"After you fix this error, retry these jobs:\n  {retry}"
         elif kept:
-            yield "these are not kept, so only their producer can add them again"
+            yield "These jobs were removed, so their producer must add them again"
     if others := groups[shown:]:
-        yield left_out(others)
+        yield capitalized(left_out(others))
         if kept:
-            yield f"{queue_task(commands, 'show', queue.queue)}    shows more"
+            yield f"List all errors:\n  {queue_task(commands, 'show', queue.queue)}"
     if (unread := queue.failed_jobs - sum(kept.values())) > 0:
         yield not_read(unread)
 
 
-def _retry_groups(queue: QueueSamples, groups: Sequence[FailureGroup], commands: Commands) -> str:
-    """Return advice to retry only the jobs with these errors; others may have failed on purpose."""
+def _retry_groups(queue: QueueSamples, share: Failures, commands: Commands) -> str:
+    """Return advice to retry only the jobs with current errors; others may be meant to fail."""
+    # An old group may be larger than the one that fails now.
+    groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
     if not groups:
         return retry_advice(queue, commands)
     if queue.failed_groups is None:  # a sample names the error, but cannot count its jobs
         return retry_advice(queue, commands, "--signature", groups[0].signature)
-    ids = [HOLD_THEIR_IDS] if _has_custom_ids(queue) else []
-    return "\n".join(("then retry them:", *group_lines(queue, groups, commands), *ids))
+    current = sum(group.seconds <= share.last + HOUR for group in groups[:GROUPS_SHOWN])
+    lines = group_lines(queue, groups, commands, max(1, current))
+    return steps(*lines, HOLD_THEIR_IDS if _has_custom_ids(queue) else "")
 
 
 ONE_INCIDENT_SECONDS = 90
@@ -244,9 +277,11 @@ def _stalling(
     if not stalls:
         return
     newest, workers = min(stalls.values()), activity.workers_of(queue.queue)
-    evidence = f"{queue.name}: {counted(len(stalls), 'recent job')} stalled"
-    evidence += f", {len(failed)} failed for good" if failed else ""
-    evidence += f"; the last one {lasting(newest)} ago, and {completed_since(history, newest)}"
+    evidence = f"{queue.name}: " + sentences(
+        f"{counted(len(stalls), 'recent job')} stalled"
+        + (f", and {len(failed):,} failed as a result" if failed else ""),
+        f"the latest stall was {lasting(newest)} ago, and {completed_since(history, newest)}",
+    )
     lead = min((worker.age or 0 for worker in workers), default=-HOUR) - newest - _ran(history)
     # A worker that reports the lost lock is alive. Ages are whole seconds, so one that is
     # restarted at once looks like the first one.
@@ -256,21 +291,23 @@ def _stalling(
     is_one_incident = max(stalls.values()) - newest < ONE_INCIDENT_SECONDS and lead <= -1
     library = library_of(queue, activity)
     if not (failed or is_repeated) and (len(stalls) < FEW or is_one_incident):
-        yield (
-            f"{evidence}. They may run twice. If no worker was restarted then, a job may block "
-            f"the event loop; {library.change('lock_duration')}"
+        may_block = not timeline.completes_steadily(queue, activity)
+        yield steps(
+            f"{evidence}. Stalled jobs may run twice",
+            "if no worker restarted at that time, a job may be blocking the event loop" * may_block,
+            library.change("lock_duration") * may_block,
         )
         return
-    facts = _stall_facts(history, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
+    facts = _stall_facts(queue, stalls, activity, survived=is_late or lead > SAME_TIME_SECONDS)
     if workers and max(worker.age or HOUR for worker in workers) < newest - SAME_TIME_SECONDS:
         facts = facts or ["replaced"]
     causes, deciding = likely_causes(kinds.load()["stalled"], facts)
     yield Diagnosis(
         "jobs.stalling",
         Severity.SERIOUS if failed or is_repeated else Severity.MINOR,
-        "jobs fail by stalling" if failed else "jobs stall, and run again",
-        "; ".join((evidence, *deciding)),
-        f"{possible(cause.why for cause in causes)}\n{STALLING}",
+        "jobs fail because they stall" if failed else "jobs stall and run again",
+        sentences(evidence, *deciding),
+        f"{STALLING}\n{explanation(causes, facts)}",
         library.advice(causes, *([_retry_stalled(queue, failed, commands)] if failed else ())),
         since=since(activity, max(stalls.values())),
         now=True,
@@ -278,15 +315,19 @@ def _stalling(
 
 
 def _stall_facts(
-    history: History, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
+    queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
     """Return the facts that select the causes of stalls, by their names in `evidence.FACTS`."""
-    uptime = activity.number("uptime_in_seconds")
+    history, uptime = queue.history or History(), activity.number("uptime_in_seconds")
+    is_steady = timeline.completes_steadily(queue, activity)
     starts = (event.age for event in history.of_kind("active") if event.job in stalls)
     facts = {
         "evicted": activity.number("evicted_keys") > 0,
         "restarted": min(stalls.values()) < uptime < max(starts, default=0) - 1,
-        "survived": survived,
+        "survived": survived or is_steady,
+        "steady": is_steady,
+        "custom_backoff": is_steady
+        and any(job.custom_backoff for job in history.jobs if job.stalls),
     }
     return [name for name, holds in facts.items() if holds]
 
@@ -295,12 +336,12 @@ def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Com
     """Return the advice to retry jobs that failed by stalling, whatever error they were left."""
     signs = (STALLED, *LOCK_ERRORS)
     left = (sign for sign in signs if any(failure.error.startswith(sign) for failure in failed))
-    return "\n".join(retry_advice(queue, commands, "--reason", sign.strip()) for sign in left)
+    return steps(*(retry_advice(queue, commands, "--reason", sign.strip()) for sign in left))
 
 
 STALLING = (
-    "A job stalls when its lock is not renewed within lockDuration (30s). It fails once it has "
-    "stalled more often than maxStalledCount allows (1 by default, 0 in n8n), and else runs again."
+    "A job stalls when its lock is not renewed within lockDuration (30s by default). It then runs "
+    "again, or fails if it has stalled more often than maxStalledCount (1 by default, 0 in n8n)."
 )
 
 
@@ -311,9 +352,7 @@ def _failed_by_stalls(history: History) -> set[str]:
 
 def _stalls(history: History) -> dict[str, float]:
     """Return the seconds since each job's last stall, for stalls within the last hour."""
-    stalls = {job.id: job.started for job in history.jobs if job.stalls and job.started is not None}
-    stalls |= {event.job: event.age for event in history.of_kind("stalled")}
-    return {job: age for job, age in stalls.items() if age < HOUR}
+    return {job: age for job, age in history.stalls.items() if age < HOUR}
 
 
 def _ran(history: History) -> float:
@@ -337,11 +376,11 @@ def _known(
             yield Diagnosis(
                 "jobs.aborted",
                 Severity.SERIOUS,
-                "the queue's library fails jobs",
-                f"{queue.name}: {len(matching)} recent jobs failed, the last one "
+                "BullMQ or Bull marks jobs as failed",
+                f"{queue.name}: {counted(len(matching), 'recent job')} failed, most recently "
                 f"{lasting(matching[0].age)} ago: {printable(matching[0].error)}",
                 known.why + detail,
-                f"{known.do}\n{retry_advice(queue, commands, '--reason', known.sign)}",
+                steps(known.do, retry_advice(queue, commands, "--reason", known.sign)),
                 since=since(activity, matching[-1].age),
             )
 
@@ -352,14 +391,20 @@ def _handlers(queue: QueueSamples, failure: Failure) -> str:
     completed = queue.history.completed if queue.history else ()
     ages = [job.finished for job in completed if job.name == name and job.finished is not None]
     if ages and abs(min(ages) - failure.age) < HOUR:
-        return " Other jobs of that name completed, so one process has it and another has not."
+        return (
+            " Other jobs with that name completed, so one process has the handler and another "
+            "does not."
+        )
     if name == "__default__":
         causes = (
-            "the jobs were added without a name, and the handlers have names",
-            "the concurrency of process() is a string, as from process.env, and counts as a name",
+            "the jobs were added without a name, but all handlers have names",
+            (
+                "the concurrency passed to process() is a string, for example from process.env, so "
+                "Bull takes it for a name"
+            ),
         )
-        return f" {possible(causes)}"
-    return " A handler without a name only takes jobs without one."
+        return f"\n{possible(causes)}"
+    return " A handler without a name only processes jobs without a name."
 
 
 def failure_share(queue: QueueSamples) -> Failures | None:
@@ -379,32 +424,44 @@ def failure_share(queue: QueueSamples) -> Failures | None:
     return share if share and share.failed and share.last <= FAILED_SECONDS else None
 
 
+REMOVE_CAUSE = "find and correct the cause of the error"
+
+
 def _failing(
     queue: QueueSamples, failures: Sequence[Failure], activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis]:
     share = failure_share(queue)
-    if share is None or 100 * share.failed < FAILING_PERCENT * share.finished:
+    if share is None:
+        return
+    percent, is_over = 100 * share.failed / share.finished, has_stopped(queue, share)
+    is_most = percent >= FAILING_PERCENT
+    is_many = percent >= MANY_PERCENT and share.failed >= MANY_JOBS and share.last < HOUR
+    # `watch` compares a lower share with what is usual for the queue.
+    if not (is_most or (is_many and not is_over and not activity.repeats)):
         return
     recent = grouped(failures)
     error = recent[0].reason if recent else headline(share.reason)
-    evidence = (
-        f"{queue.name}: {share.failed} of the last {share.finished} jobs failed for good, the last "
-        f"one {lasting(share.last)} ago" + (f": {printable(error)}" if error else "")
+    last = failures[0].age if failures else share.last
+    evidence = f"{queue.name}: " + sentences(
+        f"{share.failed:,} of the last {share.finished:,} jobs failed after all attempts",
+        f"the latest failure was {lasting(last)} ago, and "
+        + completed_since(queue.history or History(), last),
+        f"most frequent error: {printable(error)}" if error else "",
     )
-    history, last = queue.history or History(), failures[0].age if failures else share.last
-    if not queue.failed_jobs:
-        errors = group_lines(queue, recent, commands, shown=2) if len(recent) > 1 else ()
-        do = "\n".join((f"remove the cause; {retry_advice(queue, commands)}", *errors))
+    if queue.failed_jobs:
+        do = steps(REMOVE_CAUSE, _retry_groups(queue, share, commands))
     else:
-        # An old group may be larger than the one that fails now.
-        groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
-        do = f"remove the cause of the error\n{_retry_groups(queue, groups, commands)}"
-    why = "They have used up their attempts, and do not run again by themselves."
-    began = since(activity, failures[-1].age if failures else None)
+        errors = group_lines(queue, recent, commands, GROUPS_SHOWN) if len(recent) > 1 else ()
+        do = steps(REMOVE_CAUSE, retry_advice(queue, commands), *errors)
     finding = Diagnosis(
-        "jobs.failing", Severity.CRITICAL, "most jobs fail", evidence, why, do, since=began
+        "jobs.failing",
+        Severity.CRITICAL if is_most else Severity.SERIOUS,
+        "most jobs are failing" if is_most else "many jobs are failing",
+        evidence,
+        "A job that has used all its attempts is not retried automatically.",
+        do,
+        since=since(activity, failures[-1].age if failures else None),
     )
-    is_over = _has_recovered(history, [last])
     yield as_history(finding, RECOVERED) if is_over else finding
 
 
@@ -428,22 +485,23 @@ def _retrying(
     if not all_fail and worst.attempts < MANY_ATTEMPTS and (worst.due or 0) < DAY:
         return
     evidence = (
-        f"{queue.name}: {len(jobs)} of {len(history.pending)} sampled unfinished jobs have failed "
-        f"before; job {printable(worst.id)} in attempt {worst.attempts}"
+        f"{queue.name}: {len(jobs)} of {counted(len(history.pending), 'sampled unfinished job')} "
+        f"failed at least once. Job {printable(worst.id)} failed {counted(worst.attempts, 'time')}"
     )
     if worst.due is not None and worst.due > 0:
         evidence += f", and its next attempt is in {lasting(worst.due)}"
-    do = f"{queue_task(commands, 'show', queue.queue, worst.id)}    shows it; remove the cause"
-    if worst.due is not None:
-        do += f"\n{promote_advice(queue, commands)}"
+    show = queue_task(commands, "show", queue.queue, worst.id)
     yield Diagnosis(
         "jobs.retrying",
         Severity.SERIOUS if all_fail else Severity.MINOR,
-        "jobs fail, and wait for another attempt",
+        "jobs keep failing and being retried",
         f"{evidence}: {printable(worst.error)}",
-        "Until its attempts are used up, a job that throws counts as delayed or waiting, not as "
-        "failed. An exponential backoff doubles the delay each time.",
-        do,
+        "Until a job has used all its attempts, it counts as delayed or waiting, not as failed. An "
+        "exponential backoff doubles the delay after each attempt.",
+        steps(
+            f"inspect the job, and fix the cause of its error:\n  {show}",
+            "" if worst.due is None else promote_advice(queue, commands),
+        ),
         since=since(activity, oldest or None),
         now=True,
     )
@@ -463,114 +521,38 @@ def _looping(
             return
         first = next(event.age for event in fetched if event.job == job)
         evidence = (
-            f"{queue.name}: job {printable(job)} was fetched and put back {times} times in "
-            f"{lasting(first)}"
+            f"{queue.name}: job {printable(job)} was picked up and moved back to the queue {times} "
+            f"times in {lasting(first)}"
         )
         if queue.after.waiting <= 1 or any(
             event.age < first for event in history.of_kind("completed")
         ):
             yield evidence
             return
-        fix = "let the processor give up by job.attemptsStarted"
-        if library_of(queue, activity).is_node_bullmq:
-            fix += ", or set maxStartedAttempts"
+        show = queue_task(commands, "show", queue.queue, job)
         yield Diagnosis(
             "jobs.looping",
             Severity.SERIOUS,
-            "a job is put back again and again, and no other completes",
-            f"{evidence}; {queue.after.waiting} jobs are waiting",
-            "RateLimitError, DelayedError and moveToWait use up no attempt, and a rate-limited "
-            "job returns to the head of the queue.",
-            f"{fix}\n{queue_task(commands, 'show', queue.queue, job)}    shows it",
+            "one job keeps returning to the queue, and no other job completes",
+            f"{evidence}. {jobs_are(queue.after.waiting)} waiting",
+            "RateLimitError, DelayedError and moveToWait() do not use up an attempt, and a "
+            "rate-limited job returns to the front of the queue.",
+            steps(_limit_starts(queue, activity), f"inspect the job:\n  {show}"),
             since=since(activity, first),
         )
 
 
-LAST_ADDS = 10
-"""Number of most recent adds that are checked for duplicates."""
-
-
-def _ignored(
-    queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
-) -> Iterator[Diagnosis | str]:
-    """Yield a diagnosis if new jobs are ignored, since a finished job still has their id."""
-    adds = [
-        event for event in history.of_kind("added", "duplicated") if not is_scheduled(event.job)
-    ]
-    adds = [event for event in adds[-LAST_ADDS:] if event.age < DAY]
-    repeated = [event for event in adds if event.kind == "duplicated"]
-    finished = {job.id: job.finished for job in history.duplicated if job.finished is not None}
-    ignored = [
-        event for event in repeated if event.job in finished and finished[event.job] >= event.age
-    ]
-    has_failed = any(job.error and job.id in finished for job in history.duplicated)
-    if ignored and (has_failed or 2 * len(ignored) >= len(adds) or adds[-1] in ignored):
-        blocking = sorted({event.job for event in ignored})
-        free = f"{queue_task(commands, 'remove', queue.queue, *blocking)}    frees these ids now"
-        if any(job.has_custom_id and job.id not in blocking for job in history.completed):
-            free += f"\n{_free_ids(queue, commands)}"
-        yield Diagnosis(
-            "jobs.ignored",
-            Severity.MINOR,
-            "new jobs are ignored, since finished jobs have their jobId",
-            f"{queue.name}: {len(ignored)} of the last {len(adds)} adds had the jobId of a "
-            f"finished job: {some({event.job for event in ignored})}",
-            "While a job with that jobId is kept, completed or failed, add() reports success and "
-            "adds nothing.",
-            f"if they are meant to run again:\n{free}\n"
-            "set removeOnComplete and removeOnFail to true, or use the deduplication option "
-            "instead of a jobId. Jobs that are kept already stay",
-            since=since(activity, ignored[0].age),
-            now=True,
+def _limit_starts(queue: QueueSamples, activity: ServerActivity) -> str:
+    """Return how to end such a loop with what the queue's version of BullMQ offers."""
+    history, release = queue.history or History(), queue.after.release
+    is_node = library_of(queue, activity).is_node_bullmq
+    if is_node and releases.is_at_least(release, releases.MAX_STARTED_ATTEMPTS):
+        return (
+            "set the worker's maxStartedAttempts option, or check job.attemptsStarted and give up"
         )
-    elif repeated:
-        yield (
-            f"{queue.name}: {len(repeated)} of the last {len(adds)} adds were ignored, with their "
-            f"data and delay, since a job had that jobId: {some({event.job for event in repeated})}"
-        )
-    elif not history.events:
-        yield from _unaccounted(queue, history, commands)
+    if any(job.starts for job in history.jobs):  # versions that have the field write it
+        return "make the processor give up when job.attemptsStarted is too high"
+    return "count the starts in the job's data, and make the processor give up at a limit"
 
 
-def _free_ids(queue: QueueSamples, commands: Commands) -> str:
-    remove = queue_task(commands, "remove", queue.queue, "--state", "completed")
-    failed = "; failed jobs keep theirs until they are retried or removed"
-    return (
-        f"{remove}    saves all completed jobs in a file, and frees their ids"
-        f"{failed if queue.after.counts.get('failed') else ''}"
-    )
-
-
-def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> Iterator[str]:
-    """Yield a note if Bull, which records no duplicates, has counted more adds than it has jobs."""
-    finished = [job for job in (*history.completed, *history.failed) if not job.is_scheduled]
-    missing = min(
-        sample.counter - sum(sample.counts.values()) for sample in (queue.before, queue.after)
-    )
-    if missing > 0 and finished and all(job.has_custom_id and job.is_kept for job in finished):
-        yield (
-            f"{queue.name}: {missing} of {queue.after.counter} adds left no job. They were "
-            "removed, or ignored because a finished job is kept under the same jobId "
-            f"({some(job.id for job in finished)}). If they are meant to run again, "
-            f"{_free_ids(queue, commands)}\n"
-            "set removeOnComplete and removeOnFail to true"
-        )
-
-
-def _dropped(queue: QueueSamples, history: History) -> Iterator[str]:
-    """Yield notes on jobs that were deduplicated, or removed before they ran."""
-    recent = [event for event in history.events if event.age < HOUR and not is_scheduled(event.job)]
-    adds = [event for event in recent if event.kind in ("added", "deduplicated")][-LAST_ADDS:]
-    dropped = [event.detail for event in adds if event.kind == "deduplicated"]
-    if 2 * len(dropped) >= max(1, len(adds)):
-        yield (
-            f"{queue.name}: {len(dropped)} of the last {len(adds)} adds were merged by their "
-            f"deduplication id: {some(set(dropped))}"
-        )
-    unfinished = ("wait", "waiting", "paused", "prioritized", "delayed")
-    removed = [event for event in recent if event.kind == "removed" and event.detail in unfinished]
-    if len(removed) >= FEW and not dropped:
-        yield (
-            f"{queue.name}: {len(removed)} jobs were removed by a client before they ran, the last "
-            f"one {lasting(removed[-1].age)} ago"
-        )
+former.forward(__name__)

@@ -75,6 +75,7 @@ def with_denials(of_queue: Diagnosis, denied: Sequence[Diagnosis]) -> Diagnosis:
         do="fix the credentials or permissions of the refused clients (see the clients.denied "
         "finding)\n"
         "If those clients are not this queue's workers, start the workers",
+        caused_by="clients.denied",
     )
 
 
@@ -138,6 +139,7 @@ def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str,
                 "Each error means that a job was not added, picked up or completed. Clients "
                 "that retry in a loop put load on the server and fill their own logs.",
                 refusal.do(commands),
+                caused_by="memory.used" if word == "OOM" else "",
             )
             yield word, diagnosis
 

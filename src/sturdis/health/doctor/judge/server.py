@@ -19,7 +19,15 @@ from sturdis.health.doctor.facts import (
     Filesystem,
     ServerActivity,
 )
-from sturdis.health.doctor.judge import abandoned, data, jobs, memory, refusals, transactions
+from sturdis.health.doctor.judge import (
+    abandoned,
+    data,
+    jobs,
+    memory,
+    other_clients,
+    refusals,
+    transactions,
+)
 from sturdis.health.doctor.judge.advice import as_history
 from sturdis.health.doctor.judge.data import DataFiles
 from sturdis.health.verify import checks
@@ -347,7 +355,7 @@ def _diagnose_running(
         config = facts.config if isinstance(facts.config, Mapping) else {}
         yield from unsynced(activity, config.get("appendfsync", ""), facts.commands)
         yield from memory.diagnose_memory(activity, facts.commands, is_managed=is_managed)
-        yield from jobs.diagnose_clients(activity, facts.commands)
+        yield from other_clients.diagnose_clients(activity, facts.commands)
 
 
 def cache_notes(facts: ServerFacts) -> tuple[str, ...]:

@@ -4,48 +4,72 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 from statistics import median
 
-from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import FEW, History
-from sturdis.health.doctor.judge import outcomes, refusals
+from sturdis.health.doctor.diagnosis import Concern, QueueState
+from sturdis.health.doctor.facts import BACKLOG_JOBS, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import DAY, FEW, HOUR, History
+from sturdis.health.doctor.judge import outcomes, refusals, trends
+from sturdis.health.doctor.judge.advice import jobs_are, sentences
+from sturdis.model.bullmq import releases
+from sturdis.model.bullmq.releases import Symptom
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.facts import Unseen
 from sturdis.text.units import counted, human_bytes, lasting, lasting_precisely, printable
 
 LARGE_BYTES = 100 << 10
-"""A field of this size is unusual: a thousand kept jobs then take 100Mi."""
+"""A field of this size is unusual: a thousand kept jobs then take 100 MiB."""
 
 RATE_FACTOR = 2
 """A scheduler is unusual if it runs this many times as often as planned, or as seldom."""
 
+NOTABLE_FAILURES, NOTABLE_PERCENT = 5, 5
+"""A queue needs attention if this many of its recent jobs failed, and this share of them."""
 
-def unusual(activity: ServerActivity, troubled: Collection[str] = ()) -> Iterator[tuple[str, str]]:
-    """Yield the unusual facts of a server and of its queues, as in `Diagnoses.facts`."""
-    yield from (("", fact) for fact in refusals.rising_counts(activity).values())
+
+def unusual(
+    activity: ServerActivity, troubled: Collection[str] = (), failing: Collection[str] = ()
+) -> Iterator[tuple[str, str]]:
+    """Yield the unusual facts of a server and of its queues, as in `Diagnoses.facts`.
+
+    The findings of the `troubled` and the `failing` queues already have some of these facts.
+    """
+    for errors in refusals.rising_counts(activity).values():
+        yield "", f"the server answered other clients with {errors}"
     for queue in activity.seen_queues:
-        facts = of_queue(queue, has_finding=queue.name in troubled)
+        facts = of_queue(
+            queue, has_finding=queue.name in troubled, is_failing=queue.name in failing
+        )
         yield from ((queue.name, fact) for fact, is_unusual in facts if is_unusual)
+        if queue.name not in troubled and _is_growing(queue):
+            before, after = queue.before.waiting, queue.after.waiting
+            yield queue.name, f"waiting jobs went from {before:,} to {after:,} during the sample"
+        yield from ((queue.name, bug) for bug in _matching_bugs(queue))
 
 
-def of_queue(queue: QueueSamples, *, has_finding: bool = False) -> Iterator[tuple[str, bool]]:
+def of_queue(
+    queue: QueueSamples, *, has_finding: bool = False, is_failing: bool = False
+) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
     if queue.stands_still and not has_finding:  # whose evidence would say it again
         waiting, busy = max(queue.after.waiting, queue.after.held), queue.standstill.busy
-        running = "" if busy is None else f"; the newest active one has run for {lasting(busy)}"
-        yield f"{counted(waiting, 'job')} waiting, none fetched{running}", True
+        running = "" if busy is None else f"the newest active job has run for {lasting(busy)}"
+        yield sentences(f"{jobs_are(waiting)} waiting, and none was picked up", running), True
     job = max(history.jobs, key=lambda job: (job.stalls, job.starts - job.attempts), default=None)
     if job and (job.starts or job.stalls):
-        starts = f"{counted(job.starts, 'start')} and " if job.starts else ""
-        fact = f"job {printable(job.id)} has had {starts}{counted(job.stalls, 'stall')}"
-        yield fact, job.stalls > 0 and (job.started or 0) < outcomes.DAY
+        starts = f"was started {counted(job.starts, 'time')} and " if job.starts else ""
+        fact = f"job {printable(job.id)} {starts}stalled {counted(job.stalls, 'time')}"
+        yield fact, job.stalls > 0 and (job.started or 0) < DAY
     if failures := outcomes.failures_of(queue):
         age, kept = failures[0].age, queue.failed_jobs
-        fact = f"{counted(kept, 'failed job')} kept; " if kept else ""
-        fact += f"the last failure was {lasting(age)} ago; {outcomes.completed_since(history, age)}"
-        yield fact, age < outcomes.DAY
+        fact = sentences(
+            f"{counted(kept, 'failed job is', 'failed jobs are')} stored" if kept else "",
+            f"the latest failure was {lasting(age)} ago",
+            outcomes.completed_since(history, age),
+        )
+        yield fact, age < DAY and not is_failing
     if queue.largest:
         size, field, job_id = queue.largest
-        fact = f"the largest field is {field} of job {printable(job_id)}: {human_bytes(size)}"
+        fact = f"the largest field is {field} of job {printable(job_id)} ({human_bytes(size)})"
         yield fact, size >= LARGE_BYTES
     for scheduler, prefix in queue.schedulers:
         yield _of_scheduler(scheduler, prefix, history)
@@ -71,6 +95,82 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
 
 def _median_gap(times: Sequence[float]) -> float:
     return median(later - earlier for earlier, later in pairwise(sorted(times)))
+
+
+def _is_off_schedule(queue: QueueSamples) -> bool:
+    history = queue.history or History()
+    return any(_of_scheduler(*scheduler, history)[1] for scheduler in queue.schedulers)
+
+
+def _is_growing(queue: QueueSamples) -> bool:
+    """Return whether jobs arrive at least as fast as a backlog is worked off."""
+    rates, after = trends.rates(queue), queue.after
+    if rates is None or after.is_paused or queue.expected.accepted_wait is not None:
+        return False
+    return (
+        after.waiting >= BACKLOG_JOBS and after.waiting > queue.before.waiting and rates.is_growing
+    )
+
+
+def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
+    """Yield the known bugs of the queue's BullMQ version whose symptom is among its facts."""
+    is_limited = queue.before.is_limited or bool(queue.history and queue.history.limits.used)
+    symptoms = {
+        Symptom.EXTRA_RUN: _is_off_schedule(queue),
+        Symptom.BEHIND_LONG_JOB: queue.stands_still and queue.after.is_worked_on and is_limited,
+    }
+    release = queue.after.release if queue.after.major else ""
+    for symptom in filter(symptoms.get, symptoms):
+        for bug in releases.with_symptom(release, symptom):
+            yield (
+                f"BullMQ {release} has a known bug that could explain this: {bug.what} "
+                f"({bug.reference}). Upgrade to {bug.better} or later"
+            )
+
+
+def concerns(activity: ServerActivity) -> Iterator[Concern]:
+    """Yield the queues that must not be called healthy, although they may have no finding."""
+    for queue in activity.seen_queues:
+        history = queue.history or History()
+        longest_run = max((job.started or 0 for job in history.active), default=0)
+        statuses = {
+            "failures": _has_many_failures(queue),
+            "stalls": min(history.stalls.values(), default=HOUR) < HOUR,
+            "backlog": _is_growing(queue),
+            "long jobs": longest_run >= trends.UNUSUAL_SECONDS and len(history.durations) < FEW,
+            "off schedule": _is_off_schedule(queue),
+        }
+        yield from (Concern(queue.name, status) for status in filter(statuses.get, statuses))
+
+
+def _has_many_failures(queue: QueueSamples) -> bool:
+    share = outcomes.failure_share(queue)
+    if share is None or share.last >= HOUR or outcomes.has_stopped(queue, share):
+        return False
+    is_many = share.failed >= NOTABLE_FAILURES or 2 * share.failed >= share.finished
+    return is_many and 100 * share.failed >= NOTABLE_PERCENT * share.finished
+
+
+def states(activity: ServerActivity) -> Iterator[QueueState]:
+    """Yield a row for each queue, including those that only their workers know of."""
+    are_hidden = isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave"
+    for queue in activity.seen_queues:
+        workers, counts = len(activity.workers_of(queue.queue)), queue.after.counts
+        is_unknown = are_hidden or (activity.nameless_workers and not workers)
+        yield QueueState(
+            queue.queue,
+            waiting=queue.after.waiting + counts.get("paused", 0),
+            active=counts.get("active", 0),
+            delayed=max(0, counts.get("delayed", 0) - queue.after.due),
+            failed=queue.failed_jobs,
+            workers=None if is_unknown else workers,
+            is_paused=queue.after.is_paused,
+            last_completion=last_completion([queue]),
+        )
+    if activity.coverage.is_complete and not isinstance(activity.queues, Unseen):
+        with_keys = {queue.queue for queue in activity.queues}
+        for name in (name for name in activity.listened_to if name not in with_keys):
+            yield QueueState(name, workers=len(activity.workers_of(name)))
 
 
 def doubtful(activity: ServerActivity) -> Iterator[str]:

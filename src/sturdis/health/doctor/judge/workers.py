@@ -1,22 +1,31 @@
 """Diagnoses waiting jobs that no pause or limit explains: workers are gone, elsewhere or idle."""
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
 
 from msgspec.structs import replace
 
+from sturdis import former
 from sturdis.health.doctor.clients import Library, library_of, of_connections
 from sturdis.health.doctor.diagnosis import OTHERWISE, Diagnosis
 from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
-from sturdis.health.doctor.judge import connections, memory
-from sturdis.health.doctor.judge.advice import SHOWN, jobs_are, possible, since, some
+from sturdis.health.doctor.judge import connections, crashes, memory
+from sturdis.health.doctor.judge.advice import (
+    SHOWN,
+    jobs_are,
+    likely,
+    possible,
+    sentences,
+    since,
+    some,
+    steps,
+)
 from sturdis.health.doctor.judge.connections import POLL_SECONDS
 from sturdis.model.bullmq import releases, suggest
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
-from sturdis.text.units import lasting
+from sturdis.text.units import counted, lasting
 
 CHECK_SECONDS = 30
 """Time between two checks for stalled jobs, unless a worker has another `stalledInterval`."""
@@ -33,33 +42,37 @@ SPELLINGS = 20
 WORKERS_SHOWN = 3
 """Maximum number of connections listed in a message."""
 
-NO_WORKER = "jobs are waiting, and no worker is connected"
+NO_WORKER = "jobs are waiting, but no worker is connected"
 
-ONLY_PRODUCERS = "its workers have stopped, and these are producers, which Bull 3 also names"
+ONLY_PRODUCERS = "the workers have stopped, and these connections are producers, as in Bull 3"
 
 NEVER_RUN = "run() was never called (autorun: false)"
 
 KEEP_ALIVE = "keep the server's tcp-keepalive below the idle timeout of any NAT or firewall"
 
+RESTART_SAFELY = "restart the workers. The waiting jobs are not affected"
+
+CRASH_LOOP = "the workers keep crashing and restarting"
+
 NOT_NOW = (
-    "free memory first, as memory.used says: a worker that starts now cannot fetch jobs, and "
-    "retries in a loop"
+    "free memory first (see the memory.used finding). A worker that starts now cannot pick up "
+    "jobs, and retries in a loop"
 )
 """Advice about workers while memory is full."""
 
 
 def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
     """Return the evidence that jobs wait and none is fetched."""
-    still = queue.standstill
-    parts = [f"{queue.name}: {jobs_are(queue.after.waiting)} waiting"]
+    waiting, finished = f"{jobs_are(queue.after.waiting)} waiting", _last_finished(queue)
     if queue.after.due:
-        parts[0] += f", {queue.after.due} of them delayed and overdue"
-    if still.waited:
-        parts.append(f"the next one was added {lasting(still.waited)} ago")
-    parts.append(f"none was fetched in {activity.seconds:.1f}s")
-    if (finished := _last_finished(queue)) is not None:
-        parts.append(f"the last one finished {lasting(finished)} ago")
-    return "; ".join(parts)
+        waiting += f" ({queue.after.due:,} delayed and overdue)"
+    if queue.standstill.waited:
+        waiting += f", and the next in line was added {lasting(queue.standstill.waited)} ago"
+    return f"{queue.name}: " + sentences(
+        waiting,
+        f"no job was picked up during a {activity.seconds:.1f}s sample",
+        "" if finished is None else f"the last job finished {lasting(finished)} ago",
+    )
 
 
 def _last_finished(queue: QueueSamples) -> float | None:
@@ -113,8 +126,8 @@ def _unconnected(
     )
     if queue.standstill.checked is not None and may_reconnect:
         return (
-            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting for its workers, which may "
-            f"take {RECONNECT_SECONDS}s to reconnect to a server that was restarted {uptime}s ago"
+            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting. The server restarted "
+            f"{uptime}s ago, and workers can take {RECONNECT_SECONDS}s to reconnect"
         )
     if is_ignored:
         return _idle(queue, activity, commands)
@@ -149,10 +162,10 @@ def _no_scheduler(queue: QueueSamples, activity: ServerActivity) -> Diagnosis:
         "workers.scheduler",
         Severity.CRITICAL,
         "delayed jobs are overdue, and no QueueScheduler is connected",
-        f"{standstill(queue, activity)}; the queue has the delay stream of BullMQ 1",
-        "In BullMQ 1 only a QueueScheduler moves delayed, repeatable, rate-limited and retried "
-        "jobs on, and recovers stalled ones. Workers do that themselves from BullMQ 2.",
-        "run new QueueScheduler(name, {connection}) for the queue, or upgrade BullMQ",
+        sentences(standstill(queue, activity), "the queue has the delay stream of BullMQ 1"),
+        "In BullMQ 1, only a QueueScheduler promotes delayed, repeatable, rate-limited and retried "
+        "jobs, and recovers stalled jobs. Since BullMQ 2, workers do that themselves.",
+        "run `new QueueScheduler(name, {connection})` for the queue, or upgrade BullMQ",
     )
 
 
@@ -165,49 +178,52 @@ def _not_woken(
         return None
     blocked = [worker for worker in activity.workers_of(queue.queue) if worker.blocks]
     on_list = all(worker.command != "bzpopmin" for worker in blocked)
-    evidence = f"{standstill(queue, activity)}; {_connections(blocked)}"
+    evidence = sentences(standstill(queue, activity), _connections(blocked))
     if _only_overdue(queue):
         return _late_clock(queue, evidence, commands)
     if counts.get("waiting") if on_list else history.has_marker:
         return _other_keys(evidence, library_of(queue, activity))
     longest = min(worker.idle for worker in blocked)
     if max(longest, queue.standstill.waited) < POLL_SECONDS:
-        return f"{evidence}; nothing woke them, so they fetch when drainDelay (5s) is over"
+        return (
+            f"{evidence}. Nothing woke the workers, so they will pick up jobs after their "
+            "drainDelay (5s by default)"
+        )
     if on_list:
         why = (
-            "The jobs have a priority, and are in the set that BullMQ 4 introduced. The workers "
-            "wait on the list alone, as those of Bull and of BullMQ 1 to 3 do, and never see them."
+            "The jobs have a priority, so they are in the prioritized set that BullMQ 4 "
+            "introduced. The workers wait only on the waiting list, like workers of Bull and of "
+            "BullMQ 1 to 3, and never see these jobs."
         )
     elif longest >= POLL_SECONDS:
         why = (
-            "The producer set no marker, so the workers sleep until their drainDelay is over. Bull "
-            "and BullMQ 1 to 4 set none."
+            "The producer did not set the marker that wakes workers, so they sleep until their "
+            "drainDelay is over. Bull and BullMQ 1 to 4 do not set that marker."
         )
     else:
         return None
     return Diagnosis(
         "workers.release",
         Severity.CRITICAL,
-        "producers and workers use different releases",
+        "producers and workers use different major versions",
         evidence,
         why,
-        "run the same major release of BullMQ in producers and workers; the jobs are intact",
+        "use the same major version of BullMQ in producers and workers. The waiting jobs are not "
+        "affected",
     )
 
 
 def _other_keys(evidence: str, library: Library) -> Diagnosis:
-    option = (
-        "the keyPrefix option of ioredis" if library.may_be_ioredis else "a client's key prefix"
-    )
+    option = "the ioredis keyPrefix option" if library.may_be_ioredis else "the client's key prefix"
     return Diagnosis(
         "workers.prefix",
         Severity.CRITICAL,
-        "workers have the queue's name, but wait on other keys",
+        "workers use the queue's name, but wait on different keys",
         evidence,
-        "The key that wakes this queue's workers is not empty, so a read of it would not block. "
-        f"With {option}, a worker has other keys but the same name.",
+        "The key that wakes this queue's workers is not empty, so a worker that read it would not "
+        f"be blocked. With {option}, a worker has the same name but uses other keys.",
         f"remove {option} from the workers' connection, and give workers and producers the "
-        "same prefix option; the jobs are intact",
+        "same prefix option. The waiting jobs are not affected",
     )
 
 
@@ -219,12 +235,12 @@ def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagn
     return Diagnosis(
         "workers.clock",
         Severity.SERIOUS,
-        "delayed jobs are overdue, and a worker's clock seems to be late",
-        f"{evidence}; a worker dated its current check for stalled jobs {lasting(marked)} ago",
-        "Workers decide by their own clock whether a delayed job is due. Unless stalledInterval "
-        "is that long, this worker's clock is behind the server's.",
-        "synchronize the clocks of workers and server (NTP)\n"
-        f"{commands.redis('time')}    shows the server's",
+        "delayed jobs are overdue, and a worker's clock seems to be behind",
+        f"{evidence}. A worker's current check for stalled jobs is dated {lasting(marked)} ago",
+        "Workers use their own clock to decide whether a delayed job is due. Unless "
+        "stalledInterval is that long, this worker's clock is behind the server's.",
+        "synchronize the clocks of your workers and the Redis server with NTP\n"
+        f"Check the server's clock:\n  {commands.redis('time')}",
     )
 
 
@@ -234,20 +250,17 @@ def _defects(queue: QueueSamples, activity: ServerActivity) -> Sequence[releases
 
 def _defect_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     for defect in _defects(queue, activity):
-        yield (
-            f"a defect of BullMQ {queue.after.release}, which last opened the queue: {defect.what} "
-            f"({defect.reference})"
-        )
+        yield f"a known bug in BullMQ {queue.after.release}: {defect.what} ({defect.reference})"
 
 
 def _upgrade(queue: QueueSamples, activity: ServerActivity) -> str:
-    known = _defects(queue, activity)
-    return f"\nupgrade BullMQ to {known[0].better} or newer" if known else ""
+    bugs = _defects(queue, activity)
+    return f"upgrade BullMQ to {bugs[0].better} or later" if bugs else ""
 
 
 def _follow(library: Library) -> str:
     """Return the advice that moves workers to the new master after the next failover."""
-    disconnect = "after a failover, CLIENT KILL TYPE normal on the former master moves them too"
+    disconnect = "after a failover, you can also run CLIENT KILL TYPE normal on the former master"
     return library.change("follow_failover") or disconnect
 
 
@@ -256,12 +269,16 @@ def _on_former_master(queue: QueueSamples, activity: ServerActivity, replica: st
         "workers.replica",
         Severity.CRITICAL,
         "jobs are waiting, and workers seem to write to the former master",
-        f"{standstill(queue, activity)}; {_connections(activity.workers_of(queue.queue))}, but "
-        f"none checks for stalled jobs here; {replica}",
-        "A failover ends a worker's blocking read, so that connection follows the new master. The "
-        "one for its commands stays open to the former master, which answers READONLY. If the "
+        sentences(
+            standstill(queue, activity),
+            _connections(activity.workers_of(queue.queue)),
+            "no worker checks for stalled jobs on this server",
+            replica,
+        ),
+        "A failover ends a worker's blocking read, so that connection moves to the new master. The "
+        "worker's other connection stays open to the former master, which answers READONLY. If the "
         "workers' log has no such error, they are paused or suspended instead.",
-        f"restart the workers; the jobs are intact\n{_follow(library_of(queue, activity))}",
+        steps(RESTART_SAFELY, _follow(library_of(queue, activity))),
     )
 
 
@@ -271,88 +288,108 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
     if seconds is None:
         return None
     causes = [
-        "a NAT, firewall or load balancer has dropped its connections without telling either side",
-        "the process is suspended, as serverless platforms do between requests",
-        "its event loop is blocked",
+        "a NAT, firewall or load balancer dropped the connections without notifying either side",
+        "the process is suspended, as on a serverless platform between requests",
+        "the worker's event loop is blocked",
     ]
     if not queue.after.is_of_bull:  # Bull goes on checking for stalled jobs during a pause
         causes.append("worker.pause(true) was called")
+    causes += _defect_causes(queue, activity)
     return Diagnosis(
         "workers.idle",
         Severity.CRITICAL,
         "jobs are waiting, and the workers' connections have gone silent",
-        f"{standstill(queue, activity)}; {_connections(activity.workers_of(queue.queue))}; no "
-        f"worker has read or checked for stalled jobs for {lasting(seconds)}",
-        "The server has answered their last read, and an idle worker would read again at once. "
-        f"Such a worker logs nothing, and passes its health checks. {possible(causes)}",
-        "restart the workers; the jobs are intact\n"
-        f"{library_of(queue, activity).change('dead_connections')}\n{OTHERWISE}\n"
-        f"on a serverless platform, move the workers to a process that always runs\n{KEEP_ALIVE}",
+        sentences(
+            standstill(queue, activity),
+            _connections(activity.workers_of(queue.queue)),
+            f"no worker has asked for a job or checked for stalled jobs for {lasting(seconds)}",
+        ),
+        "The server has answered the workers' last read, and an idle worker would read again "
+        f"immediately. {UNNOTICED}\n{possible(causes)}",
+        steps(
+            "check whether the worker process still runs its timers. If it does, the connection "
+            "was dropped or the worker is paused",
+            RESTART_SAFELY,
+            library_of(queue, activity).change("dead_connections"),
+            _upgrade(queue, activity),
+            OTHERWISE,
+            "on a serverless platform, move the workers to a process that always runs",
+            KEEP_ALIVE,
+        ),
     )
+
+
+UNNOTICED = "A worker in this state logs nothing, and passes its health checks."
 
 
 def _idle_causes(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
     workers = activity.workers_of(queue.queue)
     if not workers:  # a worker that is paused or suspended keeps its connection
         yield from _defect_causes(queue, activity)
-        yield "it did not reconnect after losing the server"
+        yield "the worker did not reconnect after it lost its connection"
+        yield CRASH_LOOP
         if isinstance(activity.clients, Unseen) or activity.nameless_workers:
-            yield "it is paused, or its event loop is blocked"
+            yield "the worker is paused, or its event loop is blocked"
         return
     if queue.after.is_of_bull:
         yield "queue.pause(true) was called"
-        yield "the connection has lazyConnect, which Bull does not support"
+        yield "the connection has the lazyConnect option, which Bull does not support"
         yield "createClient returns a shared connection for bclient"
         if not any(worker.has_fetched for worker in workers):
             yield ONLY_PRODUCERS
     else:
-        if not all(worker.has_fetched for worker in workers):
+        if _has_never_run(queue, workers):
             yield NEVER_RUN
         yield "worker.pause() was called"
     if not _ignores_jobs(queue):  # a check for stalled jobs needs a running event loop
         yield "the process is suspended, or its event loop is blocked"
-    yield "a reply was lost when its connection was cut"
+    yield "a reply was lost when the worker's connection was interrupted"
     yield from _defect_causes(queue, activity)
 
 
+def _has_never_run(queue: QueueSamples, workers: Sequence[Client]) -> bool:
+    return not (queue.after.is_of_bull or all(worker.has_fetched for worker in workers))
+
+
 def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    workers = activity.workers_of(queue.queue)
+    workers, is_of_bull = activity.workers_of(queue.queue), queue.after.is_of_bull
     causes = list(_idle_causes(queue, activity))
-    do = "restart the workers"
-    if causes[0] == NEVER_RUN:
-        do = f"call worker.run(), or remove autorun: false\n{OTHERWISE}\n{do}"
-    if ONLY_PRODUCERS in causes:
-        do += ", or start them"
-    elif workers and not queue.after.is_of_bull:
-        do += ", unless the application has paused them and will call worker.resume()"
+    restart = "restart the workers"
+    if not workers:
+        restart = "check whether the workers keep restarting. If they do not, restart them"
+    elif is_of_bull and not any(worker.has_fetched for worker in workers):
+        restart += ", or start them if they are not running"
+    elif not is_of_bull:
+        restart += ", unless your application paused them and will call worker.resume()"
     if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
-        do += f"; or only make them reconnect: {'; '.join(kills)}"
-    do += _upgrade(queue, activity)
-    if queue.after.is_of_bull:
-        do += "\nremove lazyConnect, and give bclient a connection of its own"
-    evidence = (
-        _connections(workers)
-        if workers
-        else "a worker looked for stalled jobs while they waited, but no connection has its name"
-    )
+        restart += "\nOr only make them reconnect:\n  " + "\n  ".join(kills)
+    # Without a check for stalled jobs either, the worker has done nothing at all.
+    is_unstarted = _has_never_run(queue, workers) and queue.has_lost_its_mark
+    run = "call worker.run(), or remove `autorun: false`" if _has_never_run(queue, workers) else ""
+    unnamed = "a worker checked for stalled jobs while these jobs waited, but it is not connected"
     return Diagnosis(
         "workers.idle",
         Severity.CRITICAL,
-        "jobs are waiting, and workers run but fetch nothing",
-        f"{standstill(queue, activity)}; {evidence}",
-        f"Such a worker logs nothing, and passes its health checks. {possible(causes)}",
-        do,
+        "jobs are waiting, but the running workers do not pick them up",
+        sentences(standstill(queue, activity), _connections(workers) if workers else unnamed),
+        f"{UNNOTICED}\n{likely(causes[0], causes[1:]) if is_unstarted else possible(causes)}",
+        steps(
+            run,
+            f"otherwise, {restart}" if run else restart,
+            _upgrade(queue, activity),
+            "remove lazyConnect, and give bclient its own connection" if is_of_bull else "",
+        ),
     )
 
 
 def _connections(workers: Sequence[Client]) -> str:
-    shown = (
-        f"{worker.address}, {'blocked' if worker.blocks else 'idle'} for {worker.idle}s since "
-        f"{worker.command.upper()}"
+    described = (
+        f"{worker.address} {'blocked in' if worker.blocks else 'idle since'} "
+        f"{worker.command.upper()} for {lasting(worker.idle)}"
         for worker in workers[:WORKERS_SHOWN]
     )
-    return f"connections of its workers: {len(workers)} ({'; '.join(shown)})"
+    return f"{counted(len(workers), 'worker connection')}: {', '.join(described)}"
 
 
 def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
@@ -369,149 +406,115 @@ def _elsewhere(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | Non
     )
     differs = " and ".join(what for is_different, what in differences if is_different)
     there = str(theirs) if theirs.db == ours.db or theirs.db else f"{theirs} (this database)"
-    do = f"if these workers are meant for these jobs, give them the producer's {differs}"
+    do = f"if those workers should process these jobs, give them the producer's {differs}"
     if theirs.prefix != ours.prefix:
-        do += f": prefix: {ours.prefix!r}"
+        do += f" (prefix: {ours.prefix!r})"
         if Library(of_connections(activity.named_for(theirs))).may_be_ioredis:
-            do += ", and no keyPrefix on any connection"
+            do += ", and do not set keyPrefix on any connection"
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
-        f"jobs are waiting, and workers listen under another {differs}",
-        f"{standstill(queue, activity)}; no worker is connected to it, but workers listen to "
-        f"{there}, to which no job was ever added",
-        "A worker only sees jobs with exactly its database, prefix and queue name, including case "
-        "and braces.",
-        NOT_NOW if memory.is_full(activity) else f"{do}; otherwise start this queue's workers",
+        f"jobs are waiting, but the workers use another {differs}",
+        sentences(
+            standstill(queue, activity),
+            "no worker is connected to this queue",
+            f"workers are waiting on {there}, to which no job was ever added",
+        ),
+        "A worker only sees jobs with exactly the same database, prefix and queue name, including "
+        "case and braces.",
+        _unless_full(steps(do, "otherwise, start the workers of this queue"), activity),
     )
 
 
+def _unless_full(do: str, activity: ServerActivity) -> str:
+    return NOT_NOW if memory.is_full(activity) else do
+
+
 def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
-    library = library_of(queue, activity)
-    was_served = queue.history is not None and queue.history.last_work is not None
+    library, history = library_of(queue, activity), queue.history or History()
+    was_served = history.last_work is not None or queue.standstill.checked is not None
     # Workers with another database, prefix or queue name would be among the connections.
     may_be_here = (
         isinstance(activity.clients, Unseen) or activity.listened_to or activity.nameless_workers
     )
     causes = [
-        "its workers have stopped" + ("" if was_served else ", or were never started"),
-        "they cannot connect",
-        "they use another server" + (", database, prefix or queue name" if may_be_here else ""),
+        "the workers have stopped" + ("" if was_served else ", or were never started"),
+        "the workers cannot connect" if was_served else "the workers crash or cannot connect",
+        "the workers use another server" + (", database, prefix or queue name" * bool(may_be_here)),
+        *([CRASH_LOOP, *_defect_causes(queue, activity)] if was_served else ()),
     ]
-    start = "start its workers; if they run, look for connection errors in their log"
-    otherwise = [f"{commands.redis('client', 'list')}    shows who is connected"]
+    fix = [
+        "check whether the worker process is running, stopped, or restarting again and again",
+        (
+            "if it is stopped, start the workers. Otherwise, check its log for crashes and "
+            "connection errors"
+        ),
+    ]
     if was_served or queue.after.is_of_bull:  # Bull leaves no trace of a removed job
-        causes.append("their connections were dropped on the way, and they have not noticed")
-        otherwise += ["if they run and log nothing, restart them"]
-        otherwise += [library.change("dead_connections"), KEEP_ALIVE]
-    if queue.standstill.checked is not None and _defects(queue, activity):
-        causes += _defect_causes(queue, activity)
-        start = f"start its workers, or restart them if they run{_upgrade(queue, activity)}"
-    if replica := connections.former_master(queue, activity):
-        causes.insert(0, f"they are still on the former master, which answers READONLY: {replica}")
-        start = f"restart the workers, or start them\n{_follow(library)}"
-    elif replicas := ", ".join(connections.replica_addresses(activity)):
-        causes.insert(1, f"they are connected to a replica ({replicas}), which gives out no jobs")
-        start += "\nmake sure that the workers' address leads only to the master, never a replica"
-    if queue.queue in activity.only_named:
-        causes.insert(0, "queue.process() was not called, or has a connection with lazyConnect")
-        start = "start its workers: they must call queue.process(), without lazyConnect"
+        causes.append("the network dropped the workers' connections, and they have not noticed")
+        fix.append("if the workers are running and log nothing, restart them")
+        fix += (_upgrade(queue, activity), library.change("dead_connections"), KEEP_ALIVE)
+    if replicas := ", ".join(connections.replica_addresses(activity)):
+        causes.append(f"the workers are connected to a replica ({replicas}), which gives no jobs")
+        fix.append("make sure that the workers' address leads only to the master")
+    fix.append(f"list the connected clients:\n  {commands.redis('client', 'list')}")
+    why = possible(causes)
+    if favored := _favored_cause(queue, activity):
+        why = likely(favored[0], (cause for cause in causes if cause != favored[0]))
+        fix = [favored[1], OTHERWISE, *fix]
     return Diagnosis(
         "workers.none",
         Severity.CRITICAL,
         NO_WORKER,
-        f"{standstill(queue, activity)}; {_absence(queue, activity)}",
-        possible(causes),
-        NOT_NOW if memory.is_full(activity) else "\n".join((start, OTHERWISE, *otherwise)),
+        sentences(standstill(queue, activity), *_absence(queue, activity)),
+        why,
+        _unless_full(steps(*fix), activity),
     )
 
 
-def _absence(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Describe the evidence that no worker runs, including any reasons for doubt."""
-    connected = len(activity.seen_clients)
+def _favored_cause(queue: QueueSamples, activity: ServerActivity) -> tuple[str, str] | None:
+    """Return why no worker is connected, and the fix, if some evidence points to one cause."""
+    if queue.queue in activity.only_named:
+        return (
+            "queue.process() was not called, or its connection has the lazyConnect option",
+            "start the workers. They must call queue.process(), without lazyConnect",
+        )
+    if replica := connections.former_master(queue, activity):
+        return (
+            (
+                f"the workers are still connected to the former master, which answers READONLY: "
+                f"{replica}"
+            ),
+            steps("restart the workers, or start them", _follow(library_of(queue, activity))),
+        )
+    if crashes.stall_rounds(queue.history or History()) > 1 and queue.after.active:
+        return CRASH_LOOP, steps(crashes.FIND_THE_CRASH, "if you stopped the workers, start them")
+    return None
+
+
+def _absence(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield the evidence that no worker runs, including any reasons for doubt."""
     if isinstance(activity.clients, Unseen):
-        parts = ["connections are not visible"]
+        yield "the server's connections could not be listed"
     elif queue.queue in activity.only_named:
-        parts = ["connections have its name, as producers of Bull 3 do, but none asked for a job"]
-    elif connected:
-        parts = [f"none of {connected} connections has the name of one of its workers"]
+        yield "connections have the queue's name, like Bull 3 producers, but none asked for a job"
+    elif activity.clients:
+        yield f"0 workers are connected ({counted(len(activity.clients), 'other client')})"
     else:
-        parts = ["nobody is connected"]
+        yield "no client is connected"
     if others := activity.listened_to:
         more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
-        parts.append(f"workers listen to {some(map(str, others[:SHOWN]))}{more}")
+        yield f"workers are connected to {some(map(str, others[:SHOWN]))}{more}"
     elif connections.was_never_asked(activity):
-        parts.append("no worker of any queue has waited for a job on this server since its start")
-    if activity.nameless_workers:
-        parts.append(f"{activity.nameless_workers} without a name wait for jobs of some queue")
+        yield "no worker of any queue has waited for a job since the server started"
+    if unnamed := activity.nameless_workers:
+        yield f"{counted(unnamed, 'unnamed worker is', 'unnamed workers are')} waiting for jobs"
+    if (rounds := crashes.stall_rounds(queue.history or History())) > 1:
+        yield f"jobs stalled on {rounds} separate occasions recently"
     if queue.standstill.checked is not None:
-        parts.append("one ran until a moment ago, or runs without fetching")
+        yield "a worker was running a moment ago, or is running without picking up jobs"
     elif isinstance(activity.clients, Unseen):
-        parts.append(f"no worker looked for stalled jobs within the last {CHECK_SECONDS}s")
-    return "; ".join(parts)
+        yield f"no worker checked for stalled jobs in the last {CHECK_SECONDS}s"
 
 
-LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
-"""A worker may be left from an old deployment if it is older than `LEFTOVER_SECONDS`, and
-`LEFTOVER_FACTOR` times as old as the others."""
-
-
-def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    """Yield a note on workers that differ from the rest: they may take jobs unnoticed."""
-    workers = _oldest_first(queue, activity)
-    reads = {worker.command for worker in workers if worker.has_fetched}
-    if "bzpopmin" in reads and len(reads) > 1:
-        yield f"{queue.name}: workers of BullMQ 5 or later share it with older ones, or Bull's"
-    elif old := _leftovers(workers):
-        yield (
-            f"{queue.name}: its worker at {old[0].address} has been connected for "
-            f"{lasting(old[0].age or 0)}"
-            + (f", {len(old) - 1} more for at least {lasting(old[-1].age or 0)}" if old[1:] else "")
-            + f", the others for at most {lasting(workers[len(old)].age or 0)}; if it is a "
-            "leftover, it takes a share of the jobs"
-        )
-
-
-APART_SECONDS = 4
-"""Workers that connect this far apart were not started together."""
-
-
-def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> Iterator[str]:
-    """Yield one note on queues with two workers of one host: often one is a forgotten process."""
-    pairs = {
-        queue.name: workers
-        for queue in queues
-        if _started_apart(workers := _oldest_first(queue, activity)) and not _leftovers(workers)
-    }
-    if pairs:
-        name = min(pairs)
-        old, new = pairs[name]
-        more = f" and {len(pairs) - 1} more" if len(pairs) > 1 else ""
-        yield (
-            f"{name}{more}: two workers of one host share the jobs, connected for "
-            f"{lasting(old.age or 0)} ({old.address}) and {lasting(new.age or 0)}; if jobs "
-            "complete without reaching your code, end the one that is not meant"
-        )
-
-
-def _started_apart(workers: Sequence[Client]) -> bool:
-    match workers:
-        case [old, new]:
-            return old.host == new.host and (old.age or 0) - (new.age or 0) >= APART_SECONDS
-    return False
-
-
-def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
-    """Return one connection for each worker: Bull 3 names three, and those of producers."""
-    named = activity.workers_of(queue.queue)
-    fetching = [worker for worker in named if worker.has_fetched]
-    return sorted(fetching or named, key=lambda worker: -(worker.age or 0))
-
-
-def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
-    """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
-    for count, (older, newer) in enumerate(pairwise(workers), 1):
-        if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
-            # A few new ones beside many old ones were only added or restarted.
-            return workers[:count] if 2 * count <= len(workers) else ()
-    return ()
+former.forward(__name__)

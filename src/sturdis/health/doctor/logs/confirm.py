@@ -8,7 +8,7 @@ from sturdis.health.doctor.logs.lines import Tally
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.providers import Provider
-from sturdis.text.units import human_bytes, lasting
+from sturdis.text.units import counted, human_bytes, lasting
 
 RESTART_SECONDS = 60
 """Maximum time between the last error and a server's start for the two to be related."""
@@ -63,6 +63,8 @@ class Comparison(Struct, frozen=True):
     """Whether the server no longer has the condition."""
 
 
+NOT_NOW = "so the error is over, or it came from another server"
+
 FULL = 0.9
 """Share of a limit at which it counts as reached, since usage varies from moment to moment."""
 
@@ -70,15 +72,15 @@ FULL = 0.9
 def _limit(used: int, limit: int, shown: Callable[[int], str], name: str) -> Comparison | None:
     if not limit:
         return None
-    evidence = f"the target uses {shown(used)} of its {name} of {shown(limit)}"
+    evidence = f"the server uses {shown(used)} of its {name} of {shown(limit)}"
     if used >= FULL * limit:
         return Comparison(evidence)
-    return Comparison(f"{evidence}: that was earlier, or on another server", is_over=True)
+    return Comparison(f"{evidence}, {NOT_NOW}", is_over=True)
 
 
 def _memory(server: ServerNow) -> Comparison | None:
     if server.info.get("maxmemory") == "0":
-        evidence = "the target has no maxmemory: that was earlier, or on another server"
+        evidence = f"the server has no maxmemory limit, {NOT_NOW}"
         return Comparison(evidence, is_over=True)
     limit = replies.number(server.info, "maxmemory")
     return _limit(replies.counted_memory(server.info), limit, human_bytes, "maxmemory")
@@ -95,56 +97,54 @@ def _saving(server: ServerNow) -> Comparison | None:
     names = ("rdb_last_bgsave_status", "aof_last_write_status", "aof_last_bgrewrite_status")
     states = {server.info.get(name) for name in names}
     if "err" in states:
-        return Comparison("the target still cannot save")
-    evidence = "the target reports no failed save: that was earlier, or on another server"
+        return Comparison("the server still cannot save")
+    evidence = f"the server reports no failed save, {NOT_NOW}"
     return Comparison(evidence, is_over=True) if "ok" in states else None
 
 
 def _eviction(server: ServerNow) -> Comparison | None:
     policy = server.info.get("maxmemory_policy")
     if policy == "noeviction":
-        evidence = (
-            "the target has noeviction: it was changed since, or the client uses another server"
-        )
+        evidence = f"the server's policy is noeviction, {NOT_NOW}"
         return Comparison(evidence, is_over=True)
     if policy is None:
         return None
     evicted = replies.number(server.info, "evicted_keys")
-    evidence = f"the target has {policy}, and has evicted {evicted:,} keys"
+    evidence = f"the server's policy is {policy}, and it has evicted {counted(evicted, 'key')}"
     return Comparison(evidence, do=server.provider.no_eviction if server.provider else "")
 
 
 def _uptime(server: ServerNow) -> str:
     if server.uptime is None:
-        return "its last start is not known"
+        return "its start time is unknown"
     return f"it started {lasting(server.uptime)} ago"
 
 
 def _answers(server: ServerNow) -> Comparison:
-    return Comparison(f"the target answers from here, and {_uptime(server)}")
+    return Comparison(f"Sturdis can reach the server, and {_uptime(server)}")
 
 
 def _login(server: ServerNow) -> Comparison:
     if server.has_password:
-        return Comparison("the target accepts the login that was given here: use that one")
-    return Comparison("the target needs no password: the client uses another user or server")
+        return Comparison("the server accepts the credentials that you passed to Sturdis")
+    return Comparison("the server needs no password, so the client uses another user or server")
 
 
 def _started(server: ServerNow) -> Comparison | None:
     if server.info.get("loading") != "0":
         return None
-    return Comparison(f"the target has loaded its data; {_uptime(server)}", is_over=True)
+    return Comparison(f"the server has loaded its data, and {_uptime(server)}", is_over=True)
 
 
 def _clustered(server: ServerNow) -> Comparison | None:
     if server.info.get("cluster_enabled") == "1":
-        return Comparison("the target is in cluster mode")
+        return Comparison("the server is in cluster mode")
     return None  # a provider's proxy may hide that it is clustered
 
 
 def _version(server: ServerNow) -> Comparison | None:
     version = server.info.get("redis_version")
-    return Comparison(f"the target reports version {version}") if version else None
+    return Comparison(f"the server reports version {version}") if version else None
 
 
 COMPARISONS: Mapping[str, Callable[[ServerNow], Comparison | None]] = {

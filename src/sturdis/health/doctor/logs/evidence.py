@@ -6,6 +6,7 @@ absent, and so is its opposite, so the causes that depend on it stay listed.
 
 from collections.abc import Collection, Iterator, Sequence
 
+from sturdis.health.doctor.judge.advice import likely, possible
 from sturdis.health.doctor.logs.confirm import ServerNow
 from sturdis.health.doctor.logs.kinds import Cause, Kind
 from sturdis.health.doctor.logs.lines import Tally
@@ -13,33 +14,35 @@ from sturdis.health.doctor.logs.timeline import RETRY_SECONDS, UPTIME_PRECISION,
 from sturdis.model import replies
 
 FACTS = {
-    "restarted": "the target started at that time",
-    "was_up": "the target was running during all of these errors",
-    "plain": "the target is reached without TLS",
-    "tls": "the target is reached with TLS",
-    "tls_unused": "the target uses TLS, and no worker is connected to it",
-    "same_port": "the client uses the target's port",
-    "other_port": "the client uses another port than the target",
-    "binds_all": "the target listens on all its addresses",
-    "idle_timeout": "the target's setting `timeout` closes idle connections",
-    "no_idle_timeout": "the target does not close idle connections (timeout 0)",
-    "unknown_user": "ACL LOG shows logins as a user that the target does not have",
-    "disabled_user": "ACL LOG shows logins as a user that is switched off",
-    "default_user": "ACL LOG shows failed logins as `default`, and the target has other users",
-    "known_user": "ACL LOG shows failed logins as a user that exists and is on",
-    "evicted": "the target has evicted keys",
-    "no_evictions": "the target has evicted no key",
+    "restarted": "the server started at that time",
+    "was_up": "the server was running during all of these errors",
+    "plain": "Sturdis reaches the server without TLS",
+    "tls": "Sturdis reaches the server with TLS",
+    "tls_unused": "the server uses TLS, and no worker is connected to it",
+    "same_port": "the client uses the server's port",
+    "other_port": "the client uses a different port than the server",
+    "binds_all": "the server listens on all its addresses",
+    "idle_timeout": "the server's `timeout` setting closes idle connections",
+    "no_idle_timeout": "the server does not close idle connections (timeout 0)",
+    "unknown_user": "ACL LOG shows logins as a user that does not exist",
+    "disabled_user": "ACL LOG shows logins as a disabled user",
+    "default_user": "ACL LOG shows failed logins as `default`, and the server has other users",
+    "known_user": "ACL LOG shows failed logins as a user that exists and is enabled",
+    "evicted": "the server has evicted keys",
+    "no_evictions": "the server has not evicted any keys",
     "survived": "the workers stayed alive",
+    "steady": "the only worker kept completing other jobs, so its event loop was not blocked",
+    "custom_backoff": "the stalled jobs use a custom backoff type",
     "replaced": "the workers were restarted after the last stall",
-    "no_flush": "the target has not been flushed",
-    "master": "the target is a master",
-    "replica": "the target is a replica",
-    "cluster": "the target is in cluster mode",
-    "standalone": "the target is not in cluster mode",
-    "old_release": "the target is older than Redis 6.2",
-    "new_release": "the target is Redis 6.2 or later",
+    "no_flush": "the server has not been flushed",
+    "master": "the server is a master",
+    "replica": "the server is a replica",
+    "cluster": "the server is in cluster mode",
+    "standalone": "the server is not in cluster mode",
+    "old_release": "the server is older than Redis 6.2",
+    "new_release": "the server is Redis 6.2 or later",
     "custom_port": "the port is not the default",
-    "ipv4_refused": "127.0.0.1 is refused",
+    "ipv4_refused": "connections to 127.0.0.1 are refused",
     "logged_by_server": "the server itself logged this",
     "short_timeout": "the timeout is no longer than a worker's blocking read",
     "long_timeout": "the timeout is longer than a worker's default blocking read",
@@ -74,7 +77,7 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
 
     If no known fact supports a cause, the causes that are not ruled out are returned.
     """
-    possible, pointed_to, against, supporting = [], [], [], []
+    remaining, pointed_to, against, supporting = [], [], [], []
     for cause in kind.causes:
         if objections := [name for name in cause.ruled_out_by if name in known]:
             against += [] if cause.only_if_shown else objections
@@ -82,11 +85,18 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
             pointed_to.append(cause)
             supporting += support
         elif not cause.only_if_shown:
-            possible.append(cause)
+            remaining.append(cause)
     deciding = dict.fromkeys(name for name in supporting or against if name != f"logs.{kind.id}")
-    return pointed_to or possible, [
+    return pointed_to or remaining, [
         FACTS.get(name, f"the log also has {name}") for name in deciding
     ]
+
+
+def explanation(causes: Sequence[Cause], known: Collection[str]) -> str:
+    """Word the result of `likely_causes`. A cause is likely only if the facts single it out."""
+    if len(causes) == 1 and set(causes[0].shown_by).intersection(known):
+        return likely(causes[0].why)
+    return possible(cause.why for cause in causes) if causes else ""
 
 
 def _history(tally: Tally, server: ServerNow) -> Iterator[str]:

@@ -8,17 +8,19 @@ from msgspec.structs import replace
 from sturdis.health.doctor import clients
 from sturdis.health.doctor.diagnosis import (
     OTHER_ERRORS,
-    RANKS,
+    UNKNOWN_ERRORS,
     Diagnoses,
     Diagnosis,
     LoggedError,
+    Moment,
     ranked,
 )
-from sturdis.health.doctor.judge.advice import possible
-from sturdis.health.doctor.logs import evidence, kinds, owners, timeline
+from sturdis.health.doctor.judge.advice import sentences, steps
+from sturdis.health.doctor.logs import evidence, kinds, owners, restarts, timeline
 from sturdis.health.doctor.logs.confirm import COMPARISONS, Comparison, ServerNow
 from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
 from sturdis.health.doctor.logs.lines import Tally
+from sturdis.health.doctor.logs.merging import ON_SERVER
 from sturdis.health.doctor.logs.scan import Scan
 from sturdis.health.verify.checks.server_errors import FAILED_SNAPSHOT, REFUSALS
 from sturdis.model import precautions, providers
@@ -26,7 +28,7 @@ from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
 from sturdis.text.invocation import sturdis
-from sturdis.text.units import lasting, listed
+from sturdis.text.units import counted, lasting, listed
 
 EXCERPT_LINES = 100
 """A network error that names no service may be attributed to Redis if it occurs once per this
@@ -37,50 +39,29 @@ MAX_SIGNATURES_SHOWN = 5
 EARLIER = "earlier, "
 """The prefix of the headline of an error that is over."""
 
-EXAMINE = "{doctor}    examines the server and its queues"
+IF_AGAIN = "nothing is needed now. The steps below apply if the error returns"
+
+UNATTRIBUTED = "These lines do not mention a service, so they may not be about Redis."
+
+MAY_FOLLOW = "This may only be a result of another error in the log, so fix that error first."
+
+EXAMINE = "check the server and its queues:\n  {doctor}"
 
 ANY_SERVER = Commands(address="ADDRESS")
 """Commands with a placeholder address. The default target may not be the log's server."""
 
 _CLIENT_TROUBLE = frozenset({*CONNECTION, "gave_up", "offline", "closed", "command_timeout"})
 
+_COUNTED = {
+    restarts.OF_SERVER: "start without a shutdown",
+    restarts.OF_PROCESS: "crash of a process",
+}
+"""What the occurrences are of the kinds that have no message of their own."""
+
+ZONE_STEP, ZONE_TOLERANCE = 900, 5
+"""Time zones differ by multiples of `ZONE_STEP` seconds."""
+
 _REFUSALS = {**REFUSALS, "MISCONF RDB": FAILED_SNAPSHOT}
-
-ON_SERVER: Mapping[str, tuple[str, ...]] = {
-    "aof_failed": ("persistence.write",),
-    "busy": ("ping BUSY",),
-    "clusterdown": ("slots.served",),
-    "eviction": ("memory.policy",),
-    "loading": ("ping LOADING",),
-    "masterdown": ("role",),
-    "max_clients": ("clients",),
-    "noreplicas": ("replicas",),
-    "oom": ("memory.used",),
-    "overcommit": ("memory.overcommit",),
-    "quota": ("quota",),
-    "readonly": ("role",),
-    "save_failed": ("persistence.snapshots", "ping MISCONF:"),
-    "slow_disk": ("persistence.fsync", "disk.slow"),
-    "snapshot_failed": ("persistence.snapshots",),
-    "wrong_password": ("clients.denied WRONGPASS:",),
-}
-"""For each kind, the server's findings that report the same problem. Each is an id, optionally
-followed by the first word of its evidence. Findings with the same headline match too."""
-
-_OF_STALLS = ("jobs.stalling", "jobs.stalled", "jobs.moved")
-
-IN_QUEUES: Mapping[str, tuple[str, ...]] = {
-    "job_missing": ("jobs.displaced", "jobs.missing", "keys.evicted"),
-    "job_state": _OF_STALLS,
-    "lock_lost": _OF_STALLS,
-    "moved": ("errors.rising",),
-    "no_handler": ("jobs.aborted",),
-    "sandbox": ("jobs.aborted",),
-    "stalled": _OF_STALLS,
-}
-"""For each kind, the server's present findings for which it is only further evidence."""
-
-_CURED_IN_CLIENTS_TOO = ("max_clients", "readonly")
 
 
 def judge(
@@ -92,7 +73,8 @@ def judge(
     present = scan.certain | assumed
     comparisons = {id_: _compare(table[id_], tally, scan, server) for id_, tally in present.items()}
     current = [id_ for id_ in table if id_ in present and not comparisons[id_].is_over]
-    diagnoses, notes = [], [f"lines read: {scan.lines:,}"]
+    diagnoses, notes = [], [f"read {counted(scan.lines, 'line')} of logs"]
+    moments: list[Moment] = []
     for kind in sorted(table.values(), key=lambda kind: bool(_causes(kind, current))):
         # An error that is over neither explains nor hides one that goes on.
         others = current if kind.id in current else [id_ for id_ in present if id_ not in current]
@@ -102,45 +84,50 @@ def judge(
             tally = present[kind.id]
             diagnosis = _diagnosis(kind, tally, comparisons[kind.id], others, scan, server=server)
             diagnoses.append(_with_age(diagnosis, tally, now))
+            moments += _moments(_message(kind, tally), tally, server)
         elif kind.what:
             notes.append(kind.what)
     unseen = [*_unread(scan), *_unexplained(scan, assumed)]
     errors = [_logged_error(*group) for group in _most_frequent(scan.of_application)]
-    return Diagnoses(name, ranked(diagnoses), tuple(unseen), tuple(notes), other_errors=errors)
+    for signature, tally in (*_most_frequent(scan.of_application), *_most_frequent(scan.unknown)):
+        moments += _moments(f'"{signature}"', tally, None)
+    return Diagnoses(
+        name,
+        ranked(diagnoses),
+        tuple(unseen),
+        tuple(notes),
+        other_errors=errors,
+        timeline=moments,
+        examined_at=now,
+        has_logs=True,
+    )
 
 
-def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
-    """Return all findings. A problem in both lists keeps the server's id, with both evidences."""
-    combined, only_logged, renamed = [*of_server], [], {}
-    for logged in of_log:
-        kind = logged.id.removeprefix("logs.")
-        same = next((other for other in combined if _is_same(kind, logged, other)), None)
-        if same is None:
-            only_logged.append(logged)
-            continue
-        renamed[f"{logged.id};"] = f"{same.id};"
-        why, do = same.why, same.do
-        if kind in _CURED_IN_CLIENTS_TOO:
-            do = f"{same.do}\n{logged.do}"
-        elif kind == "wrong_password":  # only the log shows which client is refused
-            why, do = logged.why, logged.do
-        combined[combined.index(same)] = replace(
-            same,
-            severity=min(same.severity, logged.severity, key=RANKS.index),
-            seen=f"{same.seen}\nin the log: {logged.seen.splitlines()[0]}",
-            why=why,
-            do=do,
-            since=same.since or logged.since,
-        )
-    for old, new in renamed.items():  # "It may follow from …;"
-        only_logged = [replace(logged, why=logged.why.replace(old, new)) for logged in only_logged]
-    return ranked((*only_logged, *combined))
+def _message(kind: Kind, tally: Tally) -> str:
+    """Return a short name for an error: its first message, or else what was counted."""
+    for message, value in tally.examples:
+        return f'"{message.shown(value)}"'
+    return _COUNTED.get(kind.id, "error thrown by BullMQ")
 
 
-def _is_same(kind: str, of_log: Diagnosis, of_server: Diagnosis) -> bool:
-    names = {of_server.id, f"{of_server.id} {of_server.seen.partition(' ')[0]}"}
-    same = {*ON_SERVER.get(kind, ()), *(IN_QUEUES.get(kind, ()) if of_server.is_wrong_now else ())}
-    return of_log.what == of_server.what or (not of_log.is_over and bool(names & same))
+def _moments(error: str, tally: Tally, server: ServerNow | None) -> Iterator[Moment]:
+    """Yield the first and the last time of an error, if they can be placed on the UTC axis."""
+    first, last = tally.first.time, tally.last.time
+    if not (first and last):
+        return
+    start, end = first.epoch, last.epoch
+    if end is None and server and server.uptime is not None and len(last.readings) == 1:
+        # A server's log has no time zone. If the line is that of its current start, it shows it.
+        started, span = server.now - server.uptime, last.since(first) or 0
+        offset = (started - last.readings[0] + ZONE_TOLERANCE) % ZONE_STEP
+        if error == _COUNTED[restarts.OF_SERVER] and offset <= 2 * ZONE_TOLERANCE:
+            start, end = started - span, started
+    if start is None or end is None:
+        return
+    log = tally.last.log.name
+    if tally.count > 1:
+        yield Moment(start, f"first {error} in {log} ({tally.count:,} in total)")
+    yield Moment(end, f"{'last ' * (tally.count > 1)}{error} in {log}")
 
 
 def _is_likely_ours(tally: Tally, scan: Scan) -> bool:
@@ -157,7 +144,9 @@ def _is_reported(kind: Kind, others: list[str], present: Mapping[str, Tally]) ->
 
 
 def _causes(kind: Kind, current: list[str]) -> list[str]:
-    return [id_ for id_ in current if id_ in _expanded(kind.follows)]
+    is_outage = kind.id in timeline.OUTAGES or kind.id == "reset"
+    causes = _expanded(kind.follows) | ({restarts.OF_SERVER} if is_outage else set())
+    return [id_ for id_ in current if id_ in causes]
 
 
 def _expanded(ids: Sequence[str]) -> set[str]:
@@ -189,7 +178,8 @@ def _diagnosis(
     """Return the finding for one kind; `others` are the kinds that may have caused it."""
     commands = server.commands if server else PLAIN
     facts = evidence.facts(tally, server, is_over=comparison.is_over)
-    causes, deciding = evidence.likely_causes(kind, facts | {f"logs.{id_}" for id_ in others})
+    facts |= {f"logs.{id_}" for id_ in others}
+    causes, deciding = evidence.likely_causes(kind, facts)
     refusal = _REFUSALS.get(kind.refusal)
     what = kind.what or (refusal.what if refusal else "")
     if refusal and not kind.do:
@@ -197,33 +187,42 @@ def _diagnosis(
     else:
         library = clients.Library(_client(tally, scan, server))
         no_step = "update n8n, or report the error there" if library.client == "n8n" else EXAMINE
-        do = _filled(library.advice(causes, *library.steps(kind)) or no_step, commands)
+        if kind.id in _COUNTED:  # its own step tells the causes apart, so that comes first
+            advice = steps(*library.steps(kind, *causes))
+        else:
+            advice = library.advice(causes, *library.steps(kind))
+        do = _filled(advice or no_step, commands)
     do = precautions.saving_first(comparison.do or do, commands if server else ANY_SERVER)
-    why = f"{kind.why} {possible(cause.why for cause in causes)}".strip() if causes else kind.why
     earlier_kinds, is_assumed = _causes(kind, others), kind.id not in scan.certain
-    if earlier_kinds:
-        why = f"It may follow from logs.{earlier_kinds[0]}; cure that first. Otherwise: {why}"
-    if is_assumed:
-        why = f"These lines name no service. If they are about Redis: {why}"
+    why = steps(
+        UNATTRIBUTED if is_assumed else "",
+        MAY_FOLLOW if earlier_kinds else "",
+        kind.why,
+        evidence.explanation(causes, facts),
+    )
     severity = kind.severity or Severity.MINOR
     if comparison.is_over:
-        severity, what, do = Severity.MINOR, EARLIER + what, f"if it happens again:\n{do}"
+        severity, what, do = Severity.MINOR, EARLIER + what, steps(IF_AGAIN, do)
     elif severity is Severity.CRITICAL and (earlier_kinds or is_assumed):
         severity = Severity.SERIOUS
     quotes = [_quoted(tally, scan)] if tally.examples else []
+    if kind.id in _COUNTED:
+        quotes = [f"{_COUNTED[kind.id]}: {tally.occurrences(with_names=scan.has_several_logs)}"]
     if kind.id == "thrown":
         quotes += _signature_lines(scan.of_bullmq, scan)
     first_time = tally.first.time
+    during_restarts = _causes(kind, [restarts.OF_SERVER] * (restarts.OF_SERVER in scan.certain))
     return Diagnosis(
         f"logs.{kind.id}",
         severity,
         what,
-        "\n".join(filter(None, (*quotes, comparison.seen, "; ".join(deciding)))),
+        "\n".join(filter(None, (*quotes, comparison.seen, sentences(*deciding)))),
         why,
         do,
         since=first_time.epoch if first_time else None,
         now=False if kind.is_risk else None,
         is_over=comparison.is_over,
+        caused_by=next((f"logs.{id_}" for id_ in (*earlier_kinds, *during_restarts)), ""),
     )
 
 
@@ -231,7 +230,7 @@ def _with_age(diagnosis: Diagnosis, tally: Tally, now: float | None) -> Diagnosi
     age = None if now is None else timeline.least_age(tally.last, now)
     if age is None or age < timeline.QUIET_SECONDS:
         return diagnosis
-    doubt = "; nothing shows whether it is over" if diagnosis.is_wrong_now else ""
+    doubt = ", and nothing shows whether it is over" if diagnosis.is_wrong_now else ""
     return replace(
         diagnosis, seen=f"{diagnosis.seen}\nlast logged at least {lasting(age)} ago{doubt}"
     )
@@ -296,15 +295,15 @@ def _logged_error(signature: str, tally: Tally) -> LoggedError:
 
 def _unread(scan: Scan) -> Iterator[Unseen]:
     if not scan.lines:
-        reason = "the log is empty; `docker logs` writes errors to stderr, so add 2>&1 before the |"
+        reason = "the log is empty. `docker logs` writes errors to stderr, so add 2>&1 before the |"
         yield Unseen(reason, ("logs.empty",))
     if names := [log.name for log in scan.logs if log.has_binary]:
-        reason = f"all or part of {listed(names, 3)} is not text; unpack it, or export it as text"
+        reason = f"all or part of {listed(names, 3)} is not text. Unpack it, or export it as text"
         yield Unseen(reason, ("logs.binary",))
     if names := [log.name for log in scan.logs if log.is_unconverted]:
         reason = (
-            f"{listed(names, 3)} is too large or malformed to be sorted into entries, so errors "
-            "and times may be missing; export a shorter period"
+            f"{listed(names, 3)} is too large or malformed to be split into entries, so errors "
+            "and times may be missing. Export a shorter period"
         )
         yield Unseen(reason, ("logs.export",))
 
@@ -313,11 +312,16 @@ def _unexplained(scan: Scan, assumed: Mapping[str, Tally]) -> Iterator[Unseen]:
     for gist, tally in scan.unknown.items():
         what = f'an unknown Redis error, "{gist}"' if gist else "other unknown Redis errors"
         occurrences = tally.occurrences(with_names=scan.has_several_logs)
-        yield Unseen(f"{what}: {occurrences}", ("logs.unknown",))
+        yield Unseen(f"{what}: {occurrences}", (UNKNOWN_ERRORS,))
+    if scan.of_server:
+        heading = "the server repeatedly logged errors that Sturdis does not know"
+        lines = _signature_lines(scan.of_server, scan)
+        yield Unseen("\n".join((heading, *lines)), (UNKNOWN_ERRORS,))
     for id_, tally in scan.unowned.items():
         if id_ not in assumed:
-            yield Unseen(f"an error that names no service: {_quoted(tally, scan)}", (OTHER_ERRORS,))
+            reason = f"an error that does not mention a service, {_quoted(tally, scan)}"
+            yield Unseen(reason, (OTHER_ERRORS,))
     if scan.of_application:
-        heading = "the log has errors that are not about Redis, as far as their lines show"
+        heading = "the log has errors that do not seem to be about Redis"
         lines = _signature_lines(scan.of_application, scan)
         yield Unseen("\n".join((heading, *lines)), (OTHER_ERRORS,))

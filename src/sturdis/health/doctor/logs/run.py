@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from sturdis.access.reach.server import locate
 from sturdis.errors import AccessError, ClusterError, SturdisError, TargetError
 from sturdis.health.doctor.diagnosis import Diagnoses, accept, ranked
-from sturdis.health.doctor.logs import files, findings, observe
+from sturdis.health.doctor.logs import files, findings, merging, observe
 from sturdis.health.doctor.logs.scan import scan_all
 from sturdis.model import ignore as ignoring
 from sturdis.model.address import TARGET_VARIABLE
@@ -78,17 +78,21 @@ def _named_place(located: ResolvedTarget) -> tuple[str, int] | None:
 
 
 def _without_server(of_log: Diagnoses) -> Diagnoses:
-    again = f"{sturdis()} doctor ADDRESS --logs FILE    also examines the server and its queues"
-    notes = (f"{of_log.notes[0]}; no server was examined", *of_log.notes[1:])
-    return replace(of_log, notes=notes, next_steps=(again,))
+    again = f"also check the server and its queues:\n  {sturdis()} doctor ADDRESS --logs FILE"
+    return replace(of_log, next_steps=(again,))
 
 
 def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Diagnoses:
     if is_named:
-        found, notes = findings.merged(of_log.found, of_server.found), []
+        found, notes = merging.merged(of_log.found, of_server.found), []
     else:
-        found = ranked((*of_log.found, *of_server.found))
-        notes = ["the log was not compared with this server; name its address if it is the log's"]
+        found = ranked((*of_server.found, *of_log.found))
+        notes = [
+            (
+                "the log's errors were not compared with this server. If your application uses "
+                "this server, pass its address on the command line"
+            )
+        ]
     return replace(
         of_server,
         target=f"{of_server.target}, and {of_log.target}",
@@ -98,9 +102,10 @@ def _combined(of_log: Diagnoses, of_server: Diagnoses, *, is_named: bool) -> Dia
         unseen=(*of_log.unseen, *of_server.unseen),
         notes=(*of_log.notes, *notes, *of_server.notes),
         other_errors=of_log.other_errors,
-        next_steps=[step for step in of_server.next_steps if "--logs" not in step],
+        timeline=(*of_server.timeline, *of_log.timeline),
+        has_logs=True,
     )
 
 
 def _not_examined(error: SturdisError) -> Unseen:
-    return Unseen(f"the server was not examined: {error.what}: {error.why}", ("server",))
+    return Unseen(f"the server was not checked: {error.what}: {error.why}", ("server",))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
 from sturdis.health.doctor import clients
-from sturdis.health.doctor.logs import consoles, kinds, owners, text, unlisted
+from sturdis.health.doctor.logs import consoles, kinds, owners, restarts, text, unlisted
 from sturdis.health.doctor.logs.kinds import Message
 from sturdis.health.doctor.logs.lines import Line, Log, Process, Tally, count
 from sturdis.health.doctor.logs.text import AHEAD, Block
@@ -24,6 +24,9 @@ MAX_UNKNOWN, MAX_SIGNATURES = 5, 500
 
 MAX_GROUPED = 5_000
 """Application errors to group per log. Signatures are slow, so the rest is only counted."""
+
+REPEATED = 3
+"""Times that a server must log an unknown error for it to be reported."""
 
 TAIL_BLOCKS = 3
 """Blocks at the end of each log that are searched for signs of recovery."""
@@ -86,6 +89,8 @@ class Scan:
     """Errors thrown by BullMQ or Bull that the table lacks, by signature."""
     of_application: dict[str, Tally] = field(default_factory=dict)
     """All remaining errors, by signature."""
+    of_server: dict[str, Tally] = field(default_factory=dict)
+    """Errors that a server logs repeatedly and that the table lacks, by signature."""
     has_others: bool = False
     """Whether some network errors belong to another service."""
     endings: dict[Process, Ending] = field(default_factory=dict)
@@ -148,6 +153,7 @@ class _Scanner:
         self._foreign_until = 0
         """The last line of the latest error of another service, with its properties."""
         self._grouped = 0
+        self._restarts = restarts.RestartCounter()
         self._by_stem, self._vocabulary = _index()
 
     def read(self, log: Log, chunks: Iterable[bytes]) -> None:
@@ -166,7 +172,7 @@ class _Scanner:
             self._note_endings(log, first_number, content)
         for tallies in (
             result.certain, result.unowned, result.unknown, result.of_bullmq,
-            result.of_application, self._codes.certain, self._codes.unowned,
+            result.of_application, result.of_server, self._codes.certain, self._codes.unowned,
         ):  # fmt: skip
             for tally in tallies.values():
                 tally.settle()
@@ -178,6 +184,9 @@ class _Scanner:
         for line, match, message in _in_lines(log, block, self._matches(block, words)):
             if message and self._count(block, line, match, message) and not message.kind.only_with:
                 explained.add(block.text.find(b"\n", match.start()))
+        marks = ((match, None) for match in restarts.marks(block.text))
+        for line, match, _none in _in_lines(log, block, marks):
+            self._restarts.add(match.lastgroup or "", line)
         labels = [label for stem, label in _UNKNOWN_BY_STEM.items() if stem in words]
         for line, match, _none in _in_lines(log, block, _unexplained(block, labels, explained)):
             explained.add(block.text.find(b"\n", match.start()))
@@ -199,6 +208,7 @@ class _Scanner:
             index = line.number - first_number
             error = unlisted.error_in(raw_lines[index])
             if error is None:
+                self._count_of_server(line, raw_lines[index])
                 continue
             if unlisted.is_heading(error) and _introduces(block, line, match.start(), explained):
                 continue
@@ -208,6 +218,14 @@ class _Scanner:
             following = raw_lines[index + 1 : index + unlisted.MAX_TRACE_LINES]
             error = "\n".join((error, *unlisted.details(raw_lines[index], following)))
             self._count_unlisted(line, error, raw_lines[max(0, index - 4) : index])
+
+    def _count_of_server(self, line: Line, raw_line: bytes) -> None:
+        tallies = self._result.of_server
+        if self._grouped < MAX_GROUPED and (warning := unlisted.server_warning_in(raw_line)):
+            self._grouped += 1
+            signature = unlisted.masked_signature(warning)
+            if signature in tallies or len(tallies) < MAX_SIGNATURES:
+                count(tallies, signature, line)
 
     def _count_unlisted(self, line: Line, error: str, preceding: list[bytes]) -> None:
         thrower = unlisted.thrower(error, preceding)
@@ -333,6 +351,14 @@ class _Scanner:
         full messages displace bare error codes.
         """
         result, codes = self._result, self._codes
+        result.certain |= self._restarts.loops()
+        # A server logs some harmless errors once, at its start.
+        starts = result.certain["ready"].count if "ready" in result.certain else 0
+        result.of_server = {
+            signature: tally
+            for signature, tally in result.of_server.items()
+            if tally.count >= max(REPEATED, starts + 1)
+        }
         result.certain |= _without(codes.certain, result.certain)
         result.unowned |= _without(codes.unowned, result.unowned)
         result.unowned = _without(result.unowned, result.certain)

@@ -3,6 +3,7 @@
 Age alone proves nothing: a process that gave up, or a log that was saved long ago, is silent too.
 """
 
+from sturdis.health.doctor.logs import restarts
 from sturdis.health.doctor.logs.confirm import ServerNow
 from sturdis.health.doctor.logs.kinds import CONNECTION, Kind
 from sturdis.health.doctor.logs.lines import MAX_PROCESSES, Line, Tally
@@ -39,12 +40,17 @@ RETRY_SECONDS = 60
 QUIET_SECONDS = 3600
 """Minimum time without a sporadic error before it counts as over."""
 
+STABLE_SECONDS = 600
+"""Minimum time without a crash before a crash loop counts as over."""
+
 UPTIME_PRECISION = 2
 """Seconds. The server rounds its uptime and the ages of connections, and logs round their times."""
 
 
 def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None) -> str:
     """Return the evidence that an error has ended in every process that had it; else empty."""
+    if kind.id in (restarts.OF_SERVER, restarts.OF_PROCESS):
+        return _stable_since(kind, tally, server) if server else ""
     if kind.at_start:
         return _later_start(tally, scan, server)
     if len(tally.last_by_process) >= MAX_PROCESSES:
@@ -66,6 +72,17 @@ def least_age(line: Line, now: float) -> float | None:
     return age[0] if age else None
 
 
+def _stable_since(kind: Kind, tally: Tally, server: ServerNow) -> str:
+    required = max(STABLE_SECONDS, 2 * tally.longest_pause)
+    if kind.id == restarts.OF_SERVER:
+        uptime = server.uptime or 0
+        return f"the server has been running for {lasting(uptime)}" if uptime >= required else ""
+    youngest = min(server.worker_ages or (), default=0)
+    if youngest < required or server.has_stopped_workers:
+        return ""
+    return f"all workers have been connected for at least {lasting(youngest)}"
+
+
 def _later_start(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
     starts = scan.certain["ready"].last_by_process if "ready" in scan.certain else {}
     failures = tally.last_by_process.items()
@@ -77,7 +94,7 @@ def _later_start(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
         and server.uptime is not None
         and server.uptime < (least_age(tally.last, server.now) or 0)
     ):
-        return f"the target started after that, {lasting(server.uptime)} ago"
+        return f"the server started after that, {lasting(server.uptime)} ago"
     return ""
 
 
@@ -119,12 +136,14 @@ def _from_server(kind: Kind, tally: Tally, last: Line, ending: Ending, server: S
     age, required = least_age(last, server.now), _required_pause(kind, tally)
     uptime = server.uptime
     if kind.id in SERVER_EVENTS and age and uptime and min(age, uptime) >= required:
-        return f"the target has been running for {lasting(uptime)}"
+        return f"the server has been running for {lasting(uptime)}"
     if not server.worker_ages or server.has_stopped_workers:
         return ""
     quiet = _quiet_seconds(last, ending)
     if kind.id in BLOCKING | REFUSALS | SPORADIC and quiet >= required:
-        return f"the log goes on for {lasting(quiet)} without it, and workers are connected"
+        return (
+            f"the log continues for {lasting(quiet)} without this error, and workers are connected"
+        )
     return _from_reconnects(kind, tally, age, server)
 
 
@@ -138,7 +157,7 @@ def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: Server
         and is_one_restart
         and (server.uptime or 0) <= age + UPTIME_PRECISION
     ):
-        return "the target started after that, and workers have connected since"
+        return "the server started after that, and workers have connected since"
     if kind.id in BLOCKING and age >= _required_pause(kind, tally):
-        return "all workers of the target connected after that"
+        return "all current workers connected after that"
     return ""

@@ -125,6 +125,12 @@ def error_in(line: bytes) -> str | None:
     return None
 
 
+def server_warning_in(line: bytes) -> str:
+    """Return the message of a line that a server logged as a warning; empty for any other line."""
+    content, _level = _content(line)
+    return content.partition(" # ")[2][:MAX_HEADLINE] if _SERVER_LINE.match(content) else ""
+
+
 def details(line: bytes, following: Iterable[bytes]) -> list[str]:
     """Return the lines that continue an error: the rest of its message, and its stack trace."""
     prefix = owners.prefix_of(line)

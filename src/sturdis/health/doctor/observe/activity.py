@@ -1,4 +1,4 @@
-"""Follows workers that may be reconnecting, and reads which commands were slow."""
+"""Follows workers that may be reconnecting or restarting, and reads which commands were slow."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from sturdis.access.local import clock
 from sturdis.access.redis import budget
 from sturdis.access.redis.client import Link
-from sturdis.health.doctor.facts import Client, Reconnect, SlowCommand
+from sturdis.health.doctor.facts import Client, Departure, Reconnect, SlowCommand
 from sturdis.health.doctor.judge.connections import POLL_SECONDS, is_in_first_read, reopened_readers
 from sturdis.model.facts import Unseen
 from sturdis.model.replies import Reply, count, number, text, texts
@@ -53,6 +53,48 @@ def follow_readers(
         clock.sleep(LOOK_SECONDS)
         latest, now = look(), time.monotonic()
     return list(reconnects.values())
+
+
+MOST_TRACKED = 300
+"""With more connections than this, CLIENT LIST is too expensive to poll."""
+
+
+class DepartureLog:
+    """Polls CLIENT LIST for named connections that close, as those of a crashing worker do."""
+
+    def __init__(self, first: Sequence[Client], look: Callable[[], Clients]) -> None:
+        self._look = look
+        self._began = time.monotonic()
+        self._open = {
+            client.address: (client, self._began - (client.age or 0))
+            for client in first
+            if client.name
+        }
+        self._closed: list[tuple[Client, float, float]] = []
+
+    @property
+    def seconds(self) -> float:
+        """For how long connections have been tracked."""
+        return time.monotonic() - self._began
+
+    def poll(self) -> None:
+        """List the connections once."""
+        clients, now = self._look(), time.monotonic()
+        if isinstance(clients, Unseen):
+            return
+        named = {client.address: client for client in clients if client.name}
+        for address in self._open.keys() - named.keys():
+            self._closed.append((*self._open.pop(address), now))
+        for address, client in named.items():
+            earlier, opened = self._open.get(address, (client, now))
+            self._open[address] = earlier if earlier.has_fetched else client, opened
+
+    def departures(self) -> list[Departure]:
+        """Return the connections that have closed so far, the earliest first."""
+        now = time.monotonic()
+        return [
+            Departure(client, now - opened, now - closed) for client, opened, closed in self._closed
+        ]
 
 
 SLOW_ENTRIES = 64

@@ -60,6 +60,8 @@ ERROR_RESULT = re.compile(
 )
 """The beginning of a return value that reports a failure."""
 
+BUILT_IN_BACKOFFS = ("fixed", "exponential")
+
 NO_KEY = -2
 """The reply of PTTL for a key that does not exist."""
 
@@ -72,6 +74,7 @@ class _Options(Struct, rename="camel"):
 
     delay: float | None = None
     attempts: object = None
+    backoff: object = None
     job_id: object = None
     remove_on_complete: object = None
     remove_on_fail: object = None
@@ -287,6 +290,7 @@ def _job(job: str, replies: Sequence[Reply], now_ms: int, due: float | None) -> 
         signature=_shared(signature_id(error)) if error else "",
         starts=count(fields["ats"]),
         drops_failure=_removes_at_once(options.remove_on_fail),
+        custom_backoff=_custom_backoff(options.backoff),
     )
 
 
@@ -307,6 +311,11 @@ def _removes_at_once(option: object) -> bool:
     """Return whether a value of `removeOnFail` keeps no job: true, or a count of 0."""
     kept = option.get("count") if isinstance(option, dict) else option
     return kept is True or (kept == 0 and kept is not False)
+
+
+def _custom_backoff(option: object) -> str:
+    name = option.get("type") if isinstance(option, dict) else None
+    return shortened(name) if isinstance(name, str) and name not in BUILT_IN_BACKOFFS else ""
 
 
 def _option_names(field: Reply) -> frozenset[str]:

@@ -19,7 +19,7 @@ from sturdis.access.redis.client import LINK_SECONDS, Link, RefusedError, ask
 from sturdis.errors import AccessError, TargetError
 from sturdis.health.doctor import twins
 from sturdis.health.doctor.facts import Published, QueueSamples
-from sturdis.health.doctor.history import History
+from sturdis.health.doctor.history import FEW, HOUR, History
 from sturdis.health.doctor.judge.outcomes import STALLED
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.model import providers
@@ -114,6 +114,7 @@ def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSam
     for sample in takewhile(lambda _sample: time.monotonic() < end, [*by_queue.values()]):
         with suppress(RefusedError), keyspace.selected(link, sample.queue.db):
             by_queue[sample.queue] = with_vitals(link, sample)
+            by_queue[sample.queue] = _with_stall_evidence(link, by_queue[sample.queue])
     return tuple(by_queue.values())
 
 
@@ -133,6 +134,34 @@ def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
     pairs = schedulers.read(link, queue, strings(members))
     prefixes = [(scheduler, text(job.id).rstrip(digits)) for scheduler, job in pairs if job]
     return replace(sample, schedulers=prefixes)
+
+
+def _with_stall_evidence(link: Link, sample: QueueSamples) -> QueueSamples:
+    """Add who holds the locks of active jobs, and all events if jobs have stalled recently."""
+    history, queue = sample.history, sample.queue
+    if history is None:
+        return sample
+    if len(history.active) >= FEW:
+        tokens = ask(link, [("GET", queue.key(f"{job.id}:lock")) for job in history.active])
+        active = [
+            replace(job, holder=_holder(text(token or b""), is_of_bull=sample.after.is_of_bull))
+            for job, token in zip(history.active, tokens, strict=True)
+        ]
+        history = replace(history, active=active)
+    has_stalled = min(history.stalls.values(), default=HOUR) < HOUR
+    is_partial = sample.after.events > len(history.events)
+    if has_stalled and is_partial and not providers.bills_commands(link.address):
+        events = observe_history.all_events(link, sample.after, history.read_ms)
+        history = replace(history, all_events=events)
+    return replace(sample, history=history)
+
+
+def _holder(token: str, *, is_of_bull: bool) -> str:
+    """Return the worker in a lock's token: all of it in Bull, `WORKER:COUNT` since BullMQ 3."""
+    worker, _colon, count = token.rpartition(":")
+    if count.isdecimal():
+        return worker
+    return token if is_of_bull else ""
 
 
 def _has_unread_failures(sample: QueueSamples) -> bool:

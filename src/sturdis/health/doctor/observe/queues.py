@@ -23,6 +23,7 @@ from sturdis.health.doctor.facts import (
     QueueSamples,
     Standstill,
 )
+from sturdis.health.doctor.judge.advice import sentences
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.health.doctor.observe.history import NO_KEY as NO_KEY  # noqa: PLC0414  released here
 from sturdis.health.doctor.observe.history import seconds_left
@@ -182,10 +183,10 @@ def left_out(
         sample.name for sample in samples if sample.history is None and _is_used(sample.after)
     ]:
         parts.append(
-            f"the recent events and jobs of {listed(unread, 3)} were not read, for lack of time, "
-            "permission or free memory on the server"
+            f"the recent events and jobs of {listed(unread, 3)} were not read, because time ran "
+            "out, a permission is missing, or the server has too little free memory"
         )
-    return "; ".join(parts)
+    return sentences(*parts)
 
 
 def watch_some(

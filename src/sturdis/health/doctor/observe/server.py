@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from sturdis.access.bullmq.search import QueueSearch
 from sturdis.access.local import clock, data_folder, process
 from sturdis.access.reach.server import Reached, enter
@@ -23,7 +25,7 @@ from sturdis.health.doctor.facts import (
     QueueSamples,
     ServerActivity,
 )
-from sturdis.health.doctor.judge import transactions
+from sturdis.health.doctor.judge import crashes, transactions
 from sturdis.health.doctor.judge.data import DataFiles
 from sturdis.health.doctor.judge.refusals import BULLMQ_COMMANDS
 from sturdis.health.doctor.judge.server import RunningServer
@@ -96,7 +98,7 @@ def _sample_queues(
     return queues, memory, check
 
 
-_LOADING = "LOADING: the server is loading its data, and answers nothing else until that is done"
+_LOADING = "LOADING: the server is loading its data, and refuses other commands until it is done"
 
 
 def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | Unseen:
@@ -108,6 +110,8 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
     began, read_at = time.monotonic(), time.time()
     clients = partial(list_clients, link)
     earlier = clients()
+    if not routine.repeats:
+        pause.track_departures(earlier)
     search = client.seen(lambda: observe_queues.search(link, known=routine.known))
     queues: Sequence[QueueSamples] | Unseen
     memory: Sequence[MemoryShare] | Unseen
@@ -122,7 +126,7 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
     after, latest = (counters(link), clients()) if pause.has_waited else (before, earlier)
     took = time.monotonic() - began
     has_time = took < LINK_SECONDS / 2
-    return ServerActivity(
+    activity = ServerActivity(
         seconds=took,
         before=before,
         after=before if isinstance(after, Unseen) else after,
@@ -142,7 +146,9 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
         denied_to_default=_denied_to_default(link, before, queues),
         load=pause.load,
         reconnects=observe_activity.follow_readers(earlier, latest, clients) if has_time else (),
+        repeats=routine.repeats,
     )
+    return pause.with_departures(activity)
 
 
 class _Pause:
@@ -153,15 +159,42 @@ class _Pause:
         self.disk_samples: list[DiskSample] = []
         self.load: Load | None = None
         self.has_waited = False
+        self._departure_log: observe_activity.DepartureLog | None = None
+
+    def track_departures(self, clients: Sequence[Client] | Unseen) -> None:
+        """Poll the connections during each wait from now on, if that is cheap enough."""
+        if isinstance(clients, Unseen) or providers.bills_commands(self._link.address):
+            return
+        if len(clients) <= observe_activity.MOST_TRACKED:
+            look = partial(list_clients, self._link)
+            self._departure_log = observe_activity.DepartureLog(clients, look)
+
+    def with_departures(self, activity: ServerActivity) -> ServerActivity:
+        """Add the closed connections. Poll a little longer if a worker may be restarting."""
+        if (log := self._departure_log) is None:
+            return activity
+        activity = replace(activity, departures=log.departures())
+        while log.seconds < crashes.WATCH_SECONDS and crashes.needs_more_time(activity):
+            clock.sleep(DISK_SECONDS)
+            log.poll()
+            activity = replace(activity, departures=log.departures())
+        return activity
+
+    def _ticks(self) -> Iterator[None]:
+        for _ in _pauses(time.monotonic() + self._seconds):
+            if self._departure_log:
+                self._departure_log.poll()
+            yield
 
     def wait(self) -> None:
         """Wait between two samples, measuring disk and load unless the load is already known."""
         link, self.has_waited = self._link, True
         if self.load is not None:
-            clock.sleep(self._seconds)
+            for _ in self._ticks():
+                pass
             return
         began, before = time.monotonic(), counters(link)
-        for _ in _pauses(began + self._seconds):
+        for _ in self._ticks():
             if not providers.bills_commands(link.address):  # those services show no disk
                 self.disk_samples.append(_sample_disk(link, self._turns))
         after, seconds = counters(link), time.monotonic() - began

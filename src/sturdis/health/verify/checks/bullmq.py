@@ -310,8 +310,7 @@ BULLMQ = (
         "keys outside of queues have a TTL",
         (
             "With noeviction, cached keys that never expire fill the memory until the server "
-            "rejects "
-            "jobs."
+            "rejects jobs."
         ),
         _stray,
         problem="keys without a TTL are filling the memory",

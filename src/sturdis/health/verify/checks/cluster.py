@@ -260,8 +260,7 @@ POD_CHECKS = (
         "the images are pinned and match sturdis.yaml",
         (
             "With a floating tag, any restart can pull a different version, which may be "
-            "untested or "
-            "older."
+            "untested or older."
         ),
         _image,
         problem="an image is not pinned, or does not match sturdis.yaml",
@@ -482,8 +481,7 @@ CLUSTER = (
         "the volume is bound, with the storage class and size from sturdis.yaml",
         (
             "The storage class determines how many copies of the data exist. A full volume "
-            "stops all "
-            "writes."
+            "stops all writes."
         ),
         _claim,
         problem="the volume claim differs from sturdis.yaml",

@@ -76,7 +76,10 @@ def _is_directory_deleted(facts: ServerFacts) -> bool:
 
 
 def _deleted_directory() -> Judgement:
-    restart = may_empty("Create the data directory again, and restart the server")
+    restart = may_empty(
+        "Create the data directory again, and restart the server. If it refuses to stop because it "
+        "cannot save, use SHUTDOWN NOSAVE"
+    )
     return failed(
         "CONFIG GET dir returns an empty value",
         f"do not restart the server until the jobs are saved\n{restart}",
@@ -397,8 +400,7 @@ LASTING = (
         "the server loaded its existing data at startup",
         (
             "With `appendonly yes`, Redis ignores the snapshot. If there is no append-only file "
-            "yet, "
-            "it starts empty and reports no error."
+            "yet, it starts empty and reports no error."
         ),
         _loaded,
         problem="the server started without loading its snapshot",
@@ -420,11 +422,7 @@ LASTING = (
     Check(
         "settings.lasting",
         "the settings have not changed since the server started",
-        (
-            "Settings that were changed at runtime may revert at a restart, for example to a "
-            "policy "
-            "that evicts jobs."
-        ),
+        "A restart can undo runtime changes, and could bring back a policy that evicts jobs.",
         _settings,
         problem="settings may revert at the next restart",
         settings=("dir", "enable-protected-configs"),

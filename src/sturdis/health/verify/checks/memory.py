@@ -295,8 +295,7 @@ MEMORY = (
         "memory use is well below the limit",
         (
             "At the limit, the server rejects every new job, and workers that start up get "
-            "stuck in "
-            "an error loop."
+            "stuck in an error loop."
         ),
         _used,
         problem="memory is full or nearly full",

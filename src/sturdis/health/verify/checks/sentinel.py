@@ -149,8 +149,7 @@ SENTINEL = (
         "every replica can be promoted",
         (
             "A failover needs a healthy replica. A master that requires replicas also rejects "
-            "writes "
-            "without them."
+            "writes without them."
         ),
         _replicas,
         problem="replicas cannot be promoted",
@@ -162,8 +161,7 @@ SENTINEL = (
         "sentinels of other deployments cannot take over the servers",
         (
             "When IP addresses are reused, another deployment's sentinels can turn this server "
-            "into "
-            "a replica of their own master, which replaces its data."
+            "into a replica of their own master, which replaces its data."
         ),
         _isolation,
         problem="sentinels of other deployments could take over the servers",

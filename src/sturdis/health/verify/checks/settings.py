@@ -357,8 +357,7 @@ def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
             facts,
             (
                 f"before the next restart, also set {lines} in the Helm values ({chart.where} in "
-                "the "
-                f"{chart.name} chart), or in the file mounted at {file}"
+                f"the {chart.name} chart), or in the file mounted at {file}"
             ),
         )
     warning = AFTER_A_RESTART if "appendonly" in values else ""

@@ -128,8 +128,7 @@ SLOT_CHECKS = (
         "every master is reachable at the address it announces",
         (
             "Clients are redirected to that address for the master's queues. Sturdis could not "
-            "check "
-            "anything on that master."
+            "check anything on that master."
         ),
         _reached,
         problem="part of the cluster is unreachable from here",

@@ -11,8 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
-from sturdis.health.doctor.history import History
-from sturdis.health.doctor.judge.outcomes import HOUR
+from sturdis.health.doctor.history import HOUR, History
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.model import replies, servers

@@ -12,10 +12,10 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import WITHHELD
+from sturdis.health.doctor.history import DAY, HOUR, WITHHELD
 from sturdis.health.doctor.judge import expected, outcomes
 from sturdis.health.doctor.judge.advice import possible
-from sturdis.health.doctor.judge.outcomes import DAY, HOUR, STALLED
+from sturdis.health.doctor.judge.outcomes import STALLED
 from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.judge.resolution import name_filters

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import BACKLOG_JOBS, QueueSamples
+from sturdis.health.doctor.history import HOUR
 from sturdis.health.doctor.judge.advice import jobs_are, queue_task
-from sturdis.health.doctor.judge.outcomes import HOUR, promote_advice
+from sturdis.health.doctor.judge.outcomes import promote_advice
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis, ranked
+from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.judge import expected
 from sturdis.health.doctor.judge.advice import possible
-from sturdis.health.doctor.judge.outcomes import DAY, HOUR
 from sturdis.health.watch.judge import failing, waiting
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.notices import FAILING, WAITING, symptom_of

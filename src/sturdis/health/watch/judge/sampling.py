@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Mapping
 
 from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
-from sturdis.health.doctor.judge.jobs import CHURN, REFUSED_WRITES
+from sturdis.health.doctor.judge.other_clients import CHURN
+from sturdis.health.doctor.judge.restarts import REFUSED_WRITES
 from sturdis.health.doctor.judge.trends import OVERLONG_SECONDS
 from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import replies

@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from sturdis.health.doctor.history import FEW
-from sturdis.health.doctor.judge.outcomes import DAY, HOUR
+from sturdis.health.doctor.history import DAY, FEW, HOUR
 from sturdis.health.watch.activity import JobFigures
 
 

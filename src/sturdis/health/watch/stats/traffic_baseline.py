@@ -8,8 +8,7 @@ from statistics import median
 
 from msgspec import Struct
 
-from sturdis.health.doctor.history import FEW
-from sturdis.health.doctor.judge.outcomes import DAY
+from sturdis.health.doctor.history import DAY, FEW
 
 REMEMBERED_DAYS = 15
 

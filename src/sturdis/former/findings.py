@@ -1,4 +1,4 @@
-"""Formats the reports of `verify` and `doctor`: a summary, then each problem."""
+"""The released functions that formatted findings. Commands now use `cli/shared/screen.py`."""
 
 import sys
 from collections.abc import Iterable, Sequence

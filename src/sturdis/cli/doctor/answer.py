@@ -1,0 +1,281 @@
+"""The first and the last line of doctor's screen, and its table. All three use the same counts."""
+
+import math
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.terminal import paint
+from sturdis.health.doctor import problems
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import (
+    OTHER_ERRORS,
+    UNKNOWN_ERRORS,
+    BackedUpLoss,
+    Diagnoses,
+    Diagnosis,
+    QueueState,
+)
+from sturdis.health.doctor.problems import Problem
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.report import Severity
+from sturdis.text.units import capitalized, counted, lasting, listed
+
+ROWS = 20
+"""With more queues than this, the table leaves out those that are fine, and counts them."""
+
+MOST_ROWS = 50
+
+RECENT_SECONDS = 300
+"""Jobs are being processed if one completed within this time."""
+
+JUST_NOW_SECONDS = 5
+"""During a problem of the server, a queue is running if a job completed within this time."""
+
+UNSAFE_SETTINGS = frozenset(
+    {"persistence.appendfsync", "persistence.appendonly", "persistence.lasting"}
+    | {"cluster.claim", "memory.maxmemory", "memory.policy", "memory.room"}
+)
+
+_CONFIGURATION = ids_with(Trait.SETTING) | ids_with(Trait.RISK) | {"keys.leaked"}
+"""Findings that say nothing about how a queue's jobs are doing now."""
+
+_STATUSES = {
+    "jobs.aborted": "failing", "jobs.failed": "failing", "jobs.failing": "failing",
+    "jobs.ignored": "adds ignored", "jobs.locked": "locked", "jobs.looping": "looping",
+    "jobs.overlong": "long jobs", "jobs.retrying": "retrying", "jobs.stalled": "stalled",
+    "jobs.stalling": "stalling", "jobs.starved": "starved", "deduplication.stale": "adds ignored",
+    "flows.stuck": "stuck flows", "queue.backlog": "backlog", "queue.concurrency": "limited",
+    "queue.limited": "limited", "queue.paused": "paused", "schedulers.dead": "off schedule",
+    "schedulers.duplicate": "off schedule", "schedulers.overdue": "off schedule",
+    "workers.busy": "long jobs", "workers.crashing": "crashing", "workers.none": "no workers",
+}  # fmt: skip
+
+_NOT_PICKED_UP = ids_with(Trait.NO_FETCH)
+
+_LOSS_CAUSES = {
+    "flush": "a flush", "restart": "a restart", "rollback": "a rollback", "drain": "a drain",
+    "obliterate": "an obliterate", "eviction": "an eviction",
+}  # fmt: skip
+
+
+class Answer:
+    """A result, sorted into what affects jobs now and what only warns."""
+
+    def __init__(self, result: Diagnoses) -> None:
+        self.result = result
+        everything = problems.grouped(result.found)
+        self.problems = [problem for problem in everything if problem.is_wrong_now]
+        self.warnings = [problem for problem in everything if not problem.is_wrong_now]
+        self.statuses = _statuses(result)
+        """The status of each queue that has a problem or needs attention, the worst first."""
+        self._troubled = {finding.place for finding in result.found if finding.is_wrong_now} - {""}
+        queues = {*result.queues, *(state.queue for state in result.states)}
+        self._queue_count = len({*map(str, queues), *self.statuses})
+        self._short_names = _short_names(queues)
+
+    def name(self, place: str) -> str:
+        """Return a queue's name for the screen: without the default prefix, if that is clear."""
+        return self._short_names.get(place, place)
+
+    def headline(self) -> str:
+        """Return the first line."""
+        if self.problems:
+            is_critical = any(
+                finding.severity is Severity.CRITICAL for finding in self.result.found
+            )
+            return screen.headline(self._of_problems(), "red" if is_critical else "yellow")
+        opening, reservations = self._opening(), list(self._reservations())
+        if not reservations:
+            return screen.headline(opening, "green" if self.result.jobs_now == "ok" else "yellow")
+        if opening and self.result.jobs_now == "ok":
+            return screen.headline(f"{opening}, but {', and '.join(reservations)}", "yellow")
+        statement = capitalized(", and ".join(reservations))
+        return screen.headline(". ".join(filter(None, (opening, statement))), "yellow")
+
+    def _of_problems(self) -> str:
+        first, others = self.problems[0].first, len(self.problems) - 1
+        if all(problem.first.queue for problem in self.problems):
+            count = len(self._troubled)
+            line = f"{self._share(count)} {'has' if count == 1 else 'have'} a problem"
+            if more := len(self.statuses) - count:
+                line += f", and {counted(more, 'more needs', 'more need')} attention"
+            return line
+        line = self._of_losses(first.losses) if first.losses else self._title(first)
+        return line + (f" (and {counted(others, 'other problem')})" if others else "")
+
+    def _title(self, finding: Diagnosis) -> str:
+        return (
+            f"{self.name(finding.place)}: {finding.what}"
+            if finding.queue
+            else capitalized(finding.what)
+        )
+
+    def _of_losses(self, losses: Sequence[BackedUpLoss]) -> str:
+        counts = [loss.jobs for loss in losses if loss.jobs]
+        jobs = "Jobs were"
+        if len(counts) == len(losses):
+            jobs = counted(sum(counts), "job was", "jobs were")
+        latest = max(losses, key=lambda loss: loss.at)
+        when = f"at {self.clock(latest.at)} UTC"
+        if self.result.examined_at:
+            when += f", {lasting(max(0, self.result.examined_at - latest.at))} ago"
+        if len(losses) > 1:
+            return f"{jobs} lost on {len(losses)} occasions, most recently {when}"
+        return f"{jobs} lost in {_LOSS_CAUSES.get(latest.kind, 'a bulk deletion')} {when}"
+
+    def clock(self, seconds: float) -> str:
+        """Return a time in UTC, with its date unless that is the day of the examination."""
+        time = datetime.fromtimestamp(min(max(0, seconds), 2**37), UTC)
+        today = datetime.fromtimestamp(self.result.examined_at or 0, UTC).date()
+        return f"{time:%H:%M:%S}" if time.date() == today else f"{time:%Y-%m-%d %H:%M:%S}"
+
+    def _share(self, count: int) -> str:
+        return f"{count:,} of {counted(self._queue_count, 'queue')}"
+
+    def _opening(self) -> str:
+        """Return whether jobs run, given that nothing is known to be wrong now."""
+        result = self.result
+        if result.coverage is None:  # only a log or a data directory
+            is_clean = not (result.found or result.unseen)
+            return f"No problems found in {result.target}" if is_clean else ""
+        if result.jobs_now == "ok":
+            if result.last_completion is not None and result.last_completion < RECENT_SECONDS:
+                return "Jobs are being processed"
+            is_quiet = self.statuses or result.concerns or self._has_ignored_problem
+            return "" if is_quiet else "No jobs are stuck"
+        if result.doubtful:
+            names = listed([self.name(place) for place in result.doubtful], 2)
+            return f"Jobs may be stuck in {names}"
+        if result.coverage.is_complete and not result.queues:
+            return "No BullMQ queues found on this server"
+        return "Could not check whether all jobs are being processed"
+
+    @property
+    def _has_ignored_problem(self) -> bool:
+        return any(finding.is_wrong_now for finding in self.result.accepted)
+
+    def _reservations(self) -> Iterator[str]:
+        """Yield everything that keeps the first line from being good news."""
+        result = self.result
+        yield from dict.fromkeys(concern.status for concern in result.concerns if not concern.place)
+        if count := len(self.statuses.keys() - set(result.doubtful)):
+            yield f"{self._share(count)} {'needs' if count == 1 else 'need'} attention"
+        if self.warnings:
+            yield _of_warnings(self.warnings)
+        gaps = {name for gap in result.unseen for name in gap.ids}
+        if gaps & {OTHER_ERRORS, UNKNOWN_ERRORS}:
+            yield "the log has errors that Sturdis cannot explain"
+        elif result.unseen and (result.jobs_now == "ok" or result.coverage is None):
+            yield "not everything could be checked"
+        if self._has_ignored_problem:
+            yield "you are ignoring a current problem"
+
+    def last_line(self) -> str:
+        """Return what was examined, and the counts."""
+        result = self.result
+        parts = [counted(len(self.problems), "problem") if self.problems else "no problems found"]
+        if attention := len(self.statuses.keys() - self._troubled):
+            parts.append(f"{counted(attention, 'queue needs', 'queues need')} attention")
+        if self.warnings:
+            parts.append(counted(len(self.warnings), "warning"))
+        if result.unseen:
+            parts.append(f"{len(result.unseen):,} unknown")
+        if ignored := len(result.accepted) + len(result.accepted_unseen):
+            parts.append(f"{ignored:,} ignored")
+        if not self.problems and (parts[1:] or result.concerns):
+            parts[0] = "no current problems found"
+        target, coverage = result.target, result.coverage
+        if coverage is not None and coverage.nodes > 1:
+            target += f" ({coverage.nodes_searched} of {coverage.nodes} Redis Cluster masters)"
+        return screen.paragraph(f"Checked {target}: {', '.join(parts)}.")
+
+    def table(self) -> str:
+        """Return the table of queues, with those that have a problem first."""
+        order = {place: rank for rank, place in enumerate(self.statuses)}
+        states = sorted(
+            self.result.states,
+            key=lambda state: (order.get(str(state.queue), len(order)), str(state.queue)),
+        )
+        affected = sum(str(state.queue) in order for state in states)
+        shown = len(states) if len(states) <= ROWS else min(affected, MOST_ROWS)
+        headers = ("queue", "status", "waiting", "active", "delayed", "failed", "workers")
+        table = screen.table(headers, map(self._row, states[:shown]), right=headers[2:])
+        remarks = []
+        if affected > shown:
+            remarks.append(
+                f"{counted(affected - shown, 'more queue is', 'more queues are')} affected"
+            )
+        if fine := len(states) - max(shown, affected):
+            queues = counted(fine, "other queue" if shown else "queue")
+            remarks.append(f"No problem was found in {queues}")
+        if not remarks:
+            return table
+        purpose = f"{'. '.join(remarks)}. To list all queues, run:"
+        return screen.lines(
+            table, screen.suggestion(purpose, self.result.commands.sturdis("queues"))
+        )
+
+    def _row(self, state: QueueState) -> list[str]:
+        place = str(state.queue)
+        if status := self.statuses.get(place):
+            status = paint(status, "red" if place in self._troubled else "yellow")
+        else:
+            status = self._default_status(state)
+        counts = (state.waiting, state.active, state.delayed, state.failed)
+        workers = "?" if state.workers is None else f"{state.workers:,}"
+        return [self.name(place), status, *(f"{count:,}" for count in counts), workers]
+
+    def _default_status(self, state: QueueState) -> str:
+        """Return the status of a queue without a finding. A server's problem affects it too."""
+        place = str(state.queue)
+        if any(finding.place == place and finding.is_wrong_now for finding in self.result.accepted):
+            return "ignored"
+        if state.is_paused:
+            return "paused"
+        if any(place in loss.places for finding in self.result.found for loss in finding.losses):
+            return paint("lost jobs", "red")
+        has_server_problem = any(not problem.first.queue for problem in self.problems)
+        has_server_concern = any(not concern.place for concern in self.result.concerns)
+        if has_server_problem or has_server_concern:
+            return (
+                "running" if (state.last_completion or math.inf) < JUST_NOW_SECONDS else "unknown"
+            )
+        return "ok"
+
+
+def _of_warnings(warnings: Sequence[Problem]) -> str:
+    unsafe = [problem for problem in warnings if problem.first.id in UNSAFE_SETTINGS]
+    others = [problem for problem in warnings if problem not in unsafe]
+    # A finding that changes by itself, such as memory that fills up, is named.
+    current = [problem for problem in others if not problem.first.is_over]
+    clauses = [problem.first.what for problem in current[:1]]
+    if unsafe:
+        clauses.append("the server's settings can lose jobs")
+    if not clauses:
+        return f"there {'was 1 earlier problem' if len(others) == 1 else 'were earlier problems'}"
+    rest = len(others) - len(current[:1])
+    return ", and ".join(clauses) + (f" (and {counted(rest, 'more warning')})" if rest else "")
+
+
+def _statuses(result: Diagnoses) -> dict[str, str]:
+    statuses: dict[str, str] = {}
+    for finding in result.found:
+        is_relevant = finding.is_wrong_now or not (finding.is_over or finding.id in _CONFIGURATION)
+        if finding.queue and is_relevant:
+            fallback = "problem" if finding.is_wrong_now else "warning"
+            fallback = "stuck" if finding.id in _NOT_PICKED_UP else fallback
+            statuses.setdefault(finding.place, _STATUSES.get(finding.id, fallback))
+    for place in result.doubtful:
+        statuses.setdefault(place, "may be stuck")
+    ignored = {finding.place for finding in result.accepted if finding.is_wrong_now}
+    for concern in result.concerns:
+        if concern.place and concern.place not in ignored:
+            statuses.setdefault(concern.place, concern.status)
+    return statuses
+
+
+def _short_names(queues: set[Queue]) -> dict[str, str]:
+    if any(queue.prefix != "bull" for queue in queues):
+        return {}
+    return {str(queue): str(queue).removeprefix("bull:") for queue in queues}

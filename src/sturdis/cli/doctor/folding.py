@@ -1,0 +1,143 @@
+"""Prints doctor's findings and notes, and says only once what repeats across queues."""
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+
+from sturdis.cli.doctor.answer import Answer
+from sturdis.cli.shared import screen
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.judge.advice import steps
+from sturdis.health.doctor.problems import Fold, Problem
+from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.text.units import capitalized, counted, listed
+
+QUEUES_SHOWN = 10
+"""Queues that are described for one finding or note. Further ones are named."""
+
+NAMES_SHOWN = 30
+
+
+def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
+    """Return a problem. Its related findings follow, without the steps that it already has."""
+    main = list(_entries(problem.main, answer, set(), verbose=verbose))
+    if not problem.related:
+        return screen.sections(*main)
+    given = {step.lower() for step in _steps(problem.first.in_brief().do)}
+    if problem.first.losses:
+        given.add(RESTORE_FIRST.lower())
+    indent = 2 * screen.INDENT
+    related = (
+        entry
+        for fold in problem.related
+        for entry in _entries(fold, answer, given, verbose=verbose, indent=indent)
+    )
+    heading = screen.paragraph("Part of the same problem:", screen.INDENT)
+    return screen.sections(*main, screen.lines(heading, screen.sections(*related)))
+
+
+def title(fold: Fold, answer: Answer) -> str:
+    """Return the headline of a finding, after its queues and before its node."""
+    first, places = fold[0], _names(fold, answer)
+    where = listed(places, 3) if len(places) <= QUEUES_SHOWN else counted(len(places), "queue")
+    return (
+        (f"{where}: " if where else "") + first.what + (f", on {first.node}" if first.node else "")
+    )
+
+
+def _entries(
+    fold: Fold, answer: Answer, given: set[str], *, verbose: bool, indent: str = ""
+) -> Iterator[str]:
+    """Yield an entry for each explanation that the queues of a finding have."""
+    by_why: dict[str, list[Diagnosis]] = {}
+    # Findings of the server are never many, and have no names by which they could be listed.
+    described = len(fold) if not fold[0].queue else QUEUES_SHOWN
+    for finding in fold[:described]:
+        finding = finding if verbose else finding.in_brief()  # noqa: PLW2901
+        by_why.setdefault(finding.why, []).append(finding)
+    for why, alike in by_why.items():
+        yield screen.finding(
+            alike[0].severity.value,
+            alike[0].id,
+            title(alike, answer),
+            seen=_evidence(alike, answer),
+            why=why,
+            fix=_merged_steps((finding.do for finding in alike), given),
+            indent=indent,
+        )
+    if others := _names(fold[described:], answer):
+        yield _more_queues(others, answer, indent + screen.INDENT)
+
+
+def _names(fold: Fold, answer: Answer) -> list[str]:
+    return list(dict.fromkeys(answer.name(finding.place) for finding in fold if finding.queue))
+
+
+def _evidence(alike: Sequence[Diagnosis], answer: Answer) -> str:
+    lines = []
+    for finding in alike:
+        evidence = finding.seen.removeprefix(f"{finding.place}: ")
+        is_one_of_several = finding.queue and len(_names(alike, answer)) > 1
+        lines.append(f"{answer.name(finding.place)}: {evidence}" if is_one_of_several else evidence)
+    return "\n".join(dict.fromkeys(lines))
+
+
+def _steps(advice: str) -> list[str]:
+    """Split advice into its steps: a line of prose, with the commands below it."""
+    return re.split(rf"\n(?!{COMMAND_INDENT})", advice) if advice else []
+
+
+def _merged_steps(advices: Iterable[str], given: set[str]) -> str:
+    """Return the steps of several queues. A step that only differs in its command is merged."""
+    advices = list(dict.fromkeys(advices))
+    split = [[step.partition("\n") for step in _steps(advice)] for advice in advices]
+    prose = [[line for line, _break, _commands in own] for own in split]
+    if all(lines == prose[0] for lines in prose):
+        merged = [
+            "\n".join((same[0][0], *dict.fromkeys(filter(None, (step[2] for step in same)))))
+            for same in zip(*split, strict=True)
+        ]
+    else:
+        # A step with a command stays below the line that it belongs to, such as an error's text.
+        merged, said = [], set()
+        for step in (step for advice in advices for step in _steps(advice)):
+            if step.lower() not in said:
+                merged.append(step)
+            said.add(step.lower())
+    remaining = [step for step in merged if step.lower() not in given]
+    if remaining[:1] != merged[:1] and remaining:  # it now follows "Fix:"
+        remaining[0] = re.sub(r"^[A-Z](?=[a-z]+\b)", lambda letter: letter[0].lower(), remaining[0])
+    return steps(*remaining)
+
+
+def _more_queues(names: Sequence[str], answer: Answer, indent: str) -> str:
+    purpose = (
+        f"The same applies to {counted(len(names), 'more queue')}: {listed(names, NAMES_SHOWN)}. "
+        "For the details of one, run:"
+    )
+    command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")
+    return screen.suggestion(purpose, command, indent=indent)
+
+
+def notes_text(notes: Iterable[tuple[str, str]], answer: Answer) -> str:
+    """Return a list of notes, each given with its queue. Those of one queue stay together."""
+    by_shape: dict[str, dict[str, list[str]]] = {}
+    for place, note in dict.fromkeys(notes):
+        # Notes of one kind differ in their numbers, and in the names and ids that follow.
+        shape = " ".join(re.sub(r"\S*\d\S*", "", note).split()[:6]) if place else note
+        by_shape.setdefault(shape, {}).setdefault(note, []).append(answer.name(place))
+    items: list[tuple[str, str]] = []
+    for by_text in by_shape.values():
+        entries = list(by_text.items())
+        items += ((listed(names, NAMES_SHOWN), note) for note, names in entries[:QUEUES_SHOWN])
+        if others := [name for _note, names in entries[QUEUES_SHOWN:] for name in names]:
+            command = answer.result.commands.sturdis("doctor", "--queue", "QUEUE")
+            likewise = (
+                f"these {len(others):,} queues have a note like the one on {entries[0][1][0]}"
+            )
+            items.append((listed(others, NAMES_SHOWN), f"{likewise}. To see it, run:\n  {command}"))
+    order = {names: rank for rank, names in enumerate(dict.fromkeys(names for names, _ in items))}
+    items.sort(key=lambda item: (not item[0], order[item[0]]))
+    return screen.lines(
+        *(screen.item(f"{names}: {note}" if names else capitalized(note)) for names, note in items)
+    )

@@ -1,0 +1,144 @@
+"""Finds workers in a crash loop, for which "start the workers" would be the wrong fix."""
+
+from collections.abc import Iterator
+from itertools import pairwise
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Departure, QueueSamples, ServerActivity
+from sturdis.health.doctor.history import FEW, History
+from sturdis.health.doctor.judge.advice import (
+    jobs_are,
+    possible,
+    queue_task,
+    sentences,
+    since,
+    some,
+    steps,
+)
+from sturdis.model.commands import Commands
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, lasting, lasting_precisely
+
+WATCH_SECONDS = 6
+"""How long connections are polled in total if a worker may be restarting."""
+
+SHORT_LIFE_SECONDS = 60
+"""A worker that was connected for longer than this before it left is not in a crash loop."""
+
+SAME_ROUND_SECONDS = 2
+"""Jobs that stall or are picked up within this time may belong to one check or one crash."""
+
+RECENT_SECONDS = 600
+
+FIND_THE_CRASH = (
+    "read the log and the exit code of a worker that has exited. `docker compose ps -a` and "
+    "`kubectl describe pod` show the exit code, and 137 usually means that it ran out of memory"
+)
+
+
+def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | None:
+    """Return a diagnosis if one worker after another has exited, and jobs are affected."""
+    if activity.repeats or queue.after.is_paused:
+        return None
+    history, signs = queue.history or History(), list(_signs(queue, activity))
+    if not signs:
+        return None
+    if waiting := queue.after.waiting:
+        signs.append(f"{jobs_are(waiting)} waiting")
+    if unlocked := queue.after.unlocked:
+        signs.append(f"{counted(len(unlocked), 'active job has', 'active jobs have')} no lock")
+    causes = ["the process runs out of memory", "a health check has the process killed"]
+    inspect = ""
+    if history.active:
+        causes.insert(0, "a job crashes the process, for example with an unhandled rejection")
+        show = queue_task(commands, "show", queue.queue, history.active[0].id)
+        inspect = f"inspect a job that a worker left unfinished:\n  {show}"
+    else:
+        causes.insert(0, "the application fails right after it starts the worker")
+    ages = [job.started for job in history.active if job.started]
+    return Diagnosis(
+        "workers.crashing",
+        Severity.CRITICAL,
+        "workers keep exiting and restarting",
+        f"{queue.name}: {sentences(*signs)}",
+        "Starting more workers will not help until the crash is fixed. Interrupted jobs stall, and "
+        f"fail once they exceed maxStalledCount.\n{possible(causes)}",
+        steps(FIND_THE_CRASH, inspect),
+        since=since(activity, max(ages, default=None)),
+    )
+
+
+def needs_more_time(activity: ServerActivity) -> bool:
+    """Return whether polling the connections for longer could reveal a crash loop."""
+    for queue in activity.seen_queues:
+        lives = len(short_lives(queue, activity))
+        was_there = queue.standstill.checked is not None and not activity.workers_of(queue.queue)
+        if _is_harmed(queue) and (lives == 1 or (was_there and not lives)):
+            return True
+    return False
+
+
+def short_lives(queue: QueueSamples, activity: ServerActivity) -> list[Departure]:
+    """Return the queue's workers that connected and left one after another, the earliest first."""
+    lives: list[Departure] = []
+    for departure in activity.departures:
+        client = departure.client
+        # Bull 3 gives the name to producers too.
+        is_worker = client.has_fetched or not queue.after.is_of_bull
+        is_ours = client.name.partition(":w:")[0] in queue.queue.worker_names
+        is_short = departure.opened - departure.closed < SHORT_LIFE_SECONDS
+        is_next = not lives or departure.opened <= lives[-1].closed
+        if is_worker and is_ours and client.db == queue.queue.db and is_short and is_next:
+            lives.append(departure)
+    return lives
+
+
+def stall_rounds(history: History) -> int:
+    """Return on how many separate occasions jobs stalled recently."""
+    ages = sorted(age for age in history.stalls.values() if age < RECENT_SECONDS)
+    return bool(ages) + sum(old - new > SAME_ROUND_SECONDS for new, old in pairwise(ages))
+
+
+def _is_harmed(queue: QueueSamples) -> bool:
+    """Return whether jobs suffer. Workers that finish their jobs may come and go as they like."""
+    if queue.after.is_paused or queue.expected.accepted_wait is not None:
+        return False
+    stalled = queue.after.unlocked or stall_rounds(queue.history or History())
+    return queue.stands_still or bool(stalled)
+
+
+def _signs(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    holders, lives = _gone_holders(queue, activity), short_lives(queue, activity)
+    # A worker whose blocking read times out replaces only that connection.
+    if len(lives) > 1 and _is_harmed(queue) and not activity.reconnects:
+        longest = max(life.opened - life.closed for life in lives)
+        yield (
+            f"in the last {lasting(lives[0].opened)}, {len(lives)} workers connected and "
+            f"disconnected one after another, each within {lasting_precisely(longest)}"
+        )
+    if holders:
+        connected = len(activity.workers_of(queue.queue))
+        yield (
+            f"{len(holders)} different workers picked up jobs in the last "
+            f"{lasting(max(holders.values()))} and left them unfinished ({some(holders)}), but "
+            f"{counted(connected, 'worker is', 'workers are')} connected now"
+        )
+
+
+def _gone_holders(queue: QueueSamples, activity: ServerActivity) -> dict[str, float]:
+    """Return the last job of each worker that holds locks, with its age, if several are gone.
+
+    Workers that are killed together also leave locks, but they picked their jobs up together too.
+    """
+    history = queue.history or History()
+    if isinstance(activity.clients, Unseen) or activity.nameless_workers:
+        return {}
+    last_jobs = {job.holder: job for job in history.active if job.holder and job.started}
+    if len(last_jobs) - len(activity.workers_of(queue.queue)) < FEW:
+        return {}
+    ages = {job.id: job.started or 0 for job in last_jobs.values()}
+    span = max(ages.values()) - min(ages.values())
+    is_spread = span > max(SAME_ROUND_SECONDS, 2 * max(history.durations, default=0))
+    # An older lock was renewed, so its worker lived on, or is connected without its name.
+    return ages if is_spread and max(ages.values()) < SHORT_LIFE_SECONDS else {}

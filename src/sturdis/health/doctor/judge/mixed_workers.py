@@ -1,0 +1,75 @@
+"""Notes on workers that differ from the others of their queue, and may take jobs unnoticed."""
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from sturdis.health.doctor.facts import Client, QueueSamples, ServerActivity
+from sturdis.text.units import counted, lasting
+
+LEFTOVER_SECONDS, LEFTOVER_FACTOR = 600, 10
+"""A worker may be left from an old deployment if it is older than `LEFTOVER_SECONDS`, and
+`LEFTOVER_FACTOR` times as old as the others."""
+
+APART_SECONDS = 4
+"""Workers that connect this far apart were not started together."""
+
+
+def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
+    """Yield a note on workers of another version, or of an earlier deployment."""
+    workers = _oldest_first(queue, activity)
+    reads = {worker.command for worker in workers if worker.has_fetched}
+    if "bzpopmin" in reads and len(reads) > 1:
+        yield (
+            f"{queue.name}: some workers use BullMQ 5 or later, and others use an older version or "
+            "Bull"
+        )
+    elif old := _leftovers(workers):
+        more = f" ({len(old) - 1} more for at least {lasting(old[-1].age or 0)})" if old[1:] else ""
+        yield (
+            f"{queue.name}: the worker at {old[0].address} has been connected for "
+            f"{lasting(old[0].age or 0)}{more}, and the others for at most "
+            f"{lasting(workers[len(old)].age or 0)}. If it is left over from an earlier "
+            "deployment, it still takes a share of the jobs"
+        )
+
+
+def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> Iterator[str]:
+    """Yield one note on queues with two workers of one host: often one is a forgotten process."""
+    pairs = {
+        queue.name: workers
+        for queue in queues
+        if _started_apart(workers := _oldest_first(queue, activity)) and not _leftovers(workers)
+    }
+    if pairs:
+        name = min(pairs)
+        old, new = pairs[name]
+        more = f" and {counted(len(pairs) - 1, 'other queue')}" if len(pairs) > 1 else ""
+        yield (
+            f"{name}{more}: two workers on one host share the jobs. One has been connected for "
+            f"{lasting(old.age or 0)} ({old.address}), and the other for {lasting(new.age or 0)}. "
+            "If jobs complete without reaching your code, stop the worker that should not be "
+            "running"
+        )
+
+
+def _started_apart(workers: Sequence[Client]) -> bool:
+    match workers:
+        case [old, new]:
+            return old.host == new.host and (old.age or 0) - (new.age or 0) >= APART_SECONDS
+    return False
+
+
+def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
+    """Return one connection for each worker: Bull 3 names three, and those of producers."""
+    named = activity.workers_of(queue.queue)
+    fetching = [worker for worker in named if worker.has_fetched]
+    return sorted(fetching or named, key=lambda worker: -(worker.age or 0))
+
+
+def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
+    """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
+    for count, (older, newer) in enumerate(pairwise(workers), 1):
+        if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
+            # A few new ones beside many old ones were only added or restarted.
+            return workers[:count] if 2 * count <= len(workers) else ()
+    return ()

@@ -1,0 +1,144 @@
+"""Finds problems of any client of the server: reconnects, leaks, unread replies, missing names."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Client, ServerActivity
+from sturdis.health.doctor.judge.advice import possible, steps
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.render.haproxy_conf import CONNECTIONS_PER_ROLE
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, human_bytes, printable
+
+ONE_QUEUE = "create each Queue once, and reuse it"
+
+CHURN = 10.0
+"""Minimum reconnects per second that are reported. BullMQ's connections are long-lived."""
+
+LEAKED = 100
+"""Minimum number of unnamed idle connections from one host that is reported as a leak. The alert
+RedisConnectionsHigh has the same threshold."""
+
+LEAK_IDLE = 60
+"""Seconds without a command from which a connection is idle."""
+
+UNREAD = 16 << 20
+"""Minimum size of a client's output buffer that is reported, in bytes."""
+
+MONITOR = "O"
+"""The flag of a connection in MONITOR mode."""
+
+
+def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield the problems of clients: too many connections, unread replies, missing names."""
+    clients = activity.seen_clients
+    yield from _churn(activity, commands)
+    yield from _leak(clients)
+    yield from _unread(clients, commands)
+    # Early releases of Bull 3 name another connection of a worker than the one that fetches.
+    queues = activity.seen_queues
+    of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
+    hosts = {client.host for named in of_bull for client in named}
+    others = [
+        client for client in clients if client.host not in hosts or client.command != "brpoplpush"
+    ]
+    yield from _nameless(others, commands)
+
+
+def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    more = activity.number("connected_clients") - int(activity.before.get("connected_clients", "0"))
+    ended = activity.risen("total_connections_received") - more  # a growing pool is no churn
+    ended -= _health_checks(activity)
+    if not activity.seconds or ended / activity.seconds < CHURN:
+        return
+    causes = (
+        "an application creates a Queue for each request",
+        "a health check runs without a pause",
+        "workers keep losing their connection",
+    )
+    yield Diagnosis(
+        "clients.churn",
+        Severity.MINOR,
+        "clients reconnect constantly",
+        f"{ended:,} connections were closed and reopened in {activity.seconds:.1f}s",
+        f"Each connection costs a handshake, which is expensive with TLS.\n{possible(causes)}",
+        steps(
+            f"find the new connections, which have age=0:\n  {commands.redis('client', 'list')}",
+            ONE_QUEUE,
+        ),
+    )
+
+
+def _health_checks(activity: ServerActivity) -> int:
+    """Return at most how many of the new connections were proxies' checks; BullMQ sends no ROLE."""
+    calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
+    return round(CONNECTIONS_PER_ROLE * max(0, calls))
+
+
+def _leak(clients: Sequence[Client]) -> Iterator[Diagnosis]:
+    idle = [
+        client
+        for client in clients
+        if not client.name and not client.blocks and client.idle >= LEAK_IDLE
+    ]
+    for host, count in Counter(client.host for client in idle).most_common(1):
+        if count < LEAKED:
+            return
+        yield Diagnosis(
+            "clients.leak",
+            Severity.MINOR,
+            "one host holds many idle connections",
+            f"{count:,} of {len(clients):,} connections are from {host}, have no name, and have "
+            f"been idle for at least {LEAK_IDLE}s",
+            "BullMQ uses one connection for a Queue and two for a Worker. If the number keeps "
+            "growing, an application creates a Queue for each request and never closes it.",
+            steps(
+                ONE_QUEUE,
+                "until then, restart that application. Do not use the server's `timeout` setting, "
+                "because it would disconnect workers too",
+            ),
+        )
+
+
+def _unread(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+    slow = [client for client in clients if client.pending >= UNREAD or MONITOR in client.flags]
+    if not slow:
+        return
+    worst = max(slow, key=lambda client: client.pending)
+    doing = "is running MONITOR" if MONITOR in worst.flags else "is not reading its replies"
+    name = f" ({printable(worst.name)})" if worst.name else ""
+    yield Diagnosis(
+        "clients.slow",
+        Severity.SERIOUS if worst.pending >= UNREAD else Severity.MINOR,
+        "a client makes the server buffer replies",
+        f"the client at {worst.address}{name} {doing}. The server has buffered "
+        f"{human_bytes(worst.pending)} for it",
+        "Unread replies stay in the server's memory, which leaves less room for jobs.",
+        f"disconnect the client:\n  {commands.redis('client', 'kill', 'addr', worst.address)}",
+    )
+
+
+def _nameless(clients: Sequence[Client], commands: Commands) -> Iterator[Diagnosis]:
+    nameless = [client for client in clients if client.is_nameless_worker]
+    if not nameless:
+        return
+    kinds = Counter(
+        f"{client.command} by {client.library or 'an unknown library'}" for client in nameless
+    )
+    yield Diagnosis(
+        "clients.contract",
+        Severity.MINOR,
+        "worker connections have no name",
+        f"{counted(len(nameless), 'unnamed connection')}: "
+        + ", ".join(f"{count} in {kind}" for kind, count in kinds.most_common(2)),
+        "BullMQ names its workers' connections, so that they can be counted for each queue. "
+        "Without names, no tool can see whether a queue has workers. Connections are unnamed with "
+        "Bull 3, with a client that does not send CLIENT SETNAME, or if an ACL denies it.",
+        steps(
+            f"find out where the connections come from:\n  {commands.redis('client', 'list')}",
+            "if an ACL applies to them, allow +client|setname",
+            "let the library open its own connections",
+        ),
+    )

@@ -1,0 +1,168 @@
+"""Compares the server's start with its data and its workers, to find what a restart has lost."""
+
+from collections.abc import Iterator
+
+from sturdis.health.doctor.diagnosis import Concern, Diagnosis
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import DAY, HOUR, History
+from sturdis.health.doctor.judge.advice import possible, since, some, steps
+from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
+from sturdis.model import replies
+from sturdis.model.commands import Commands
+from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.report import Severity
+from sturdis.text.units import lasting
+
+TOLERANCE_SECONDS = 5
+"""Uptime and connection ages are whole seconds, and are read at different moments."""
+
+REFUSED_WRITES = ("MISCONF", "OOM", "READONLY", "NOREPLICAS")
+
+ADD_SCHEDULERS = (
+    "restart the application that adds your schedulers or repeatable jobs. No scheduled job runs "
+    "until it adds them again"
+)
+
+
+def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
+    """Yield a diagnosis if workers wait on a server that has been empty since its start."""
+    if not _is_emptied(activity):
+        return
+    uptime = activity.number("uptime_in_seconds")
+    causes = (
+        "Redis restarted without persistence, or without its data volume",
+        "this is a new server, and no producer has connected to it yet",
+    )
+    yield Diagnosis(
+        "server.emptied",
+        Severity.SERIOUS,
+        "Redis started empty, and may have lost its jobs and schedulers",
+        f"the server started {lasting(uptime)} ago. Workers of "
+        f"{some(map(str, activity.listened_to))} connected right after that, and have been idle "
+        "ever since. No job has been added",
+        f"Workers reconnect without an error after a restart, even if all data is gone.\n"
+        f"{possible(causes)}",
+        steps(
+            RESTORE_FIRST,
+            f"if the server had jobs before, {ADD_SCHEDULERS}",
+            f"check whether the server keeps its data across restarts:\n  "
+            f"{commands.sturdis('verify')}",
+        ),
+        since=since(activity, uptime),
+    )
+
+
+def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
+    """Yield a note on a recent start, or on workers that have never had a job."""
+    uptime = activity.number("uptime_in_seconds")
+    if activity.repeats or activity.flushes or _is_emptied(activity):
+        return
+    if is_unused(activity):
+        yield _unused(activity)
+    elif _started_under_workers(activity) and (uptime < HOUR or _has_lost_settings(activity)):
+        started = f"Redis started {lasting(uptime)} ago without any jobs"
+        if any(queue.after.release for queue in activity.seen_queues):  # producers started since
+            yield f"{started}. If it had jobs before, they are gone"
+        else:
+            yield steps(
+                f"{started}, and workers connected right after that. If it had jobs or schedulers "
+                "before, they are gone",
+                RESTORE_FIRST,
+                f"in that case, also {ADD_SCHEDULERS}",
+            )
+    elif 0 < uptime < HOUR and _has_older_data(activity):
+        yield (
+            f"Redis restarted {lasting(uptime)} ago. If that was not planned, check its log for "
+            f"crashes:\n  {commands.sturdis('doctor', '--logs', 'redis.log')}"
+        )
+
+
+def concerns(activity: ServerActivity) -> Iterator[Concern]:
+    """Yield what the first line must say about the notes of this module."""
+    if activity.repeats or activity.flushes or _is_emptied(activity):
+        return
+    if is_unused(activity):
+        yield Concern("", "this server has never had a job, and may have lost its data")
+    elif _started_under_workers(activity) and _has_lost_settings(activity):
+        yield Concern("", "Redis started empty, and may have lost jobs and schedulers")
+
+
+def is_unused(activity: ServerActivity) -> bool:
+    """Return whether workers are waiting on a server to which no job was ever added."""
+    has_jobs = any(queue.after.counter for queue in activity.seen_queues)
+    return bool(activity.unused_by_producers) and activity.coverage.is_complete and not has_jobs
+
+
+def _unused(activity: ServerActivity) -> str:
+    causes = [
+        "producers have not added a job yet, or they use another server",
+        "the server lost its data, including the schedulers that your application must add again",
+    ]
+    # Adds that the server refuses leave no job either.
+    if any(replies.errors(activity.after, word) for word in REFUSED_WRITES):
+        causes.insert(0, "the server has refused writes")
+    return (
+        f"workers are waiting on {some(map(str, activity.unused_by_producers))}, but no job was "
+        f"ever added to this server.\n{possible(causes)}"
+    )
+
+
+def _is_emptied(activity: ServerActivity) -> bool:
+    """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
+    if activity.repeats or activity.flushes or not is_unused(activity):
+        return False
+    is_refusing = any(replies.errors(activity.after, word) for word in REFUSED_WRITES)
+    has_producer = any(queue.after.release for queue in activity.seen_queues)
+    return _started_under_workers(activity) and not (has_producer or is_refusing)
+
+
+def _has_lost_settings(activity: ServerActivity) -> bool:
+    """Return whether jobs are added by a Queue that may be older than the server.
+
+    A Queue of BullMQ 5.20 or later records its version once, when it is constructed.
+    """
+    used = [queue for queue in activity.seen_queues if queue.after.counter]
+    workers = (worker for queue in used for worker in activity.workers_of(queue.queue))
+    is_bullmq_5 = any(worker.command == "bzpopmin" for worker in workers)
+    return is_bullmq_5 and not any(queue.after.release for queue in used)
+
+
+def _started_under_workers(activity: ServerActivity) -> bool:
+    """Return whether the server started empty today, and workers connected as if reconnecting."""
+    uptime = activity.number("uptime_in_seconds")
+    ages = [
+        worker.age or 0 for queue in activity.listened_to for worker in activity.workers_of(queue)
+    ]
+    if not (0 < uptime < DAY and ages) or activity.after.get("role") != "master":
+        return False
+    is_prompt = uptime - max(ages) <= RECONNECT_SECONDS + TOLERANCE_SECONDS
+    return is_prompt and _started_empty(activity)
+
+
+def _started_empty(activity: ServerActivity) -> bool:
+    info, queues = activity.after, activity.seen_queues
+    if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
+        return False
+    # With an append-only file, that field counts only the keys of its base.
+    if info.get("aof_enabled") == "0" and "rdb_last_load_keys_loaded" in info:
+        return True
+    return all(_is_read_in_full(queue) for queue in queues)
+
+
+def _is_read_in_full(queue: QueueSamples) -> bool:
+    """Return whether the sample reaches back to the queue's first job."""
+    history = queue.history or History()
+    first_jobs = (*(event.job for event in history.events), *(job.id for job in history.jobs))
+    return not queue.after.counter or "1" in first_jobs
+
+
+def _has_older_data(activity: ServerActivity) -> bool:
+    """Return whether a job or an event is from before the server's start."""
+    start = activity.number("uptime_in_seconds") + TOLERANCE_SECONDS
+    return any(_age_of_data(queue) > start for queue in activity.seen_queues)
+
+
+def _age_of_data(queue: QueueSamples) -> float:
+    history = queue.history or History()
+    ages = (*(event.age for event in history.events[:1]), *(job.added for job in history.jobs))
+    return max((age for age in ages if age is not None), default=0)

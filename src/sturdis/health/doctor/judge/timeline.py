@@ -1,0 +1,97 @@
+"""Puts the server's start, its workers' connections and the jobs' outcomes on one time axis."""
+
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from sturdis.health.doctor.diagnosis import Moment
+from sturdis.health.doctor.facts import QueueSamples, ServerActivity
+from sturdis.health.doctor.history import History
+from sturdis.text.units import counted
+
+MIN_LOCKS_PER_STALL = 3
+"""A stall is noticed within about this many lock durations: the lock, and two checks."""
+
+
+def now_of(activity: ServerActivity) -> float | None:
+    """Return the server's time at the end of the sample, in seconds since the epoch."""
+    read_ms = (queue.history.read_ms for queue in activity.seen_queues if queue.history)
+    return activity.number("server_time_usec") / 1e6 or max(read_ms, default=0) / 1000 or None
+
+
+def moments(activity: ServerActivity) -> Iterator[Moment]:
+    """Yield the events of a server and of its queues."""
+    if (now := now_of(activity)) is None:
+        return
+    if "uptime_in_seconds" in activity.after:
+        yield Moment(now - activity.number("uptime_in_seconds"), "Redis started")
+    for queue in activity.seen_queues:
+        read_at = queue.history.read_ms / 1000 if queue.history and queue.history.read_ms else now
+        yield from (
+            Moment(now - age, event, queue.name) for age, event in _workers(queue, activity)
+        )
+        yield from (Moment(read_at - age, event, queue.name) for age, event in _jobs(queue))
+
+
+def _workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[tuple[float, str]]:
+    workers = activity.workers_of(queue.queue)
+    ages = [worker.age for worker in workers if worker.age is not None]
+    if len(set(ages)) > 1:
+        yield max(ages), f"the first of {len(ages)} current workers connected"
+        yield min(ages), "the newest worker connected"
+    elif ages:
+        yield ages[0], f"{counted(len(ages), 'worker')} connected"
+
+
+def _jobs(queue: QueueSamples) -> Iterator[tuple[float, str]]:
+    history = queue.history or History()
+    if completions := history.completions:
+        yield min(completions), "a job last completed"
+    yield from _first_and_last([failure.age for failure in history.failures], "failure")
+    yield from _first_and_last(list(history.stalls.values()), "stall")
+    if started := [job.started for job in history.active if job.started is not None]:
+        yield max(started), "the oldest active job was picked up"
+    if waits := [job.waited for job in (*history.waiting, *history.prioritized)]:
+        yield max(waits), "the oldest waiting job began to wait"
+    if queue.after.is_paused and (pauses := history.of_kind("paused")):
+        yield pauses[-1].age, "the queue was paused"
+
+
+def _first_and_last(ages: Sequence[float], noun: str) -> Iterator[tuple[float, str]]:
+    if len(ages) > 1:
+        yield max(ages), f"the first of {len(ages):,} sampled {noun}s"
+    if ages:
+        yield min(ages), f"the latest {noun}"
+
+
+def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
+    """Return whether the only worker kept completing jobs while it lost the lock of another.
+
+    Its event loop was then not blocked. With several workers, the completions may be another's.
+    """
+    history, workers = queue.history or History(), activity.workers_of(queue.queue)
+    events = history.all_events or history.events
+    if len(workers) != 1 or not (period := _last_lock_loss(queue)) or not events:
+        return False
+    start, end = period
+    if start > min(events[0].age, workers[0].age or 0):
+        return False
+    completions = (event.age for event in events if event.kind == "completed")
+    marks = sorted((start, end, *(age for age in completions if end < age < start)))
+    longest_pause = max(older - newer for newer, older in pairwise(marks))
+    locks = (job.lock for job in history.active if job.lock and job.lock < start - end)
+    # A lock is renewed halfway through, so only a block of half its duration can lose it.
+    return longest_pause < max((start - end) / MIN_LOCKS_PER_STALL, *locks, 0) / 2
+
+
+def _last_lock_loss(queue: QueueSamples) -> tuple[float, float] | None:
+    """Return the ages of the start of the last job that lost its lock, and of that discovery."""
+    history = queue.history or History()
+    started: dict[str, float] = {}
+    period = None
+    for event in history.all_events or history.events:
+        if event.kind == "active":
+            started[event.job] = event.age
+        elif event.kind == "stalled" and event.job in started:
+            period = started[event.job], event.age
+    unlocked = [started[job] for job in queue.after.unlocked if job in started]
+    return period or ((min(unlocked), 0.0) if unlocked else None)

@@ -1,0 +1,115 @@
+"""Groups findings into problems: one cause is one problem, however many rules noticed it."""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec import Struct
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+
+_DAMAGED_QUEUES = (
+    "deduplication.stale", "flows.orphaned", "flows.stuck", "ids.behind", "jobs.missing",
+    "jobs.orphaned", "jobs.stalled", "jobs.twice", "keys.leaked", "schedulers.dead",
+)  # fmt: skip
+
+RELATED: Mapping[str, tuple[str, ...]] = {
+    "keys.evicted": ("memory.policy", "logs.job_missing", *_DAMAGED_QUEUES),
+    "keys.type": ("scripts.failing",),
+    "memory.used": ("workers.refused",),
+    "persistence.folder": ("ping", "persistence.rewrite", "persistence.write"),
+    "queue.concurrency": ("jobs.overlong",),
+    "server.emptied": ("persistence.appendonly",),
+    "workers.busy": ("jobs.overlong", "jobs.stalled"),
+    "workers.crashing": ("jobs.locked", "jobs.stalling", "schedulers.overdue"),
+    "workers.none": ("jobs.locked", "jobs.stalled", "schedulers.overdue"),
+}
+"""For a current problem, the findings of its queue or its server that belong to it."""
+
+RELATED_TO_LOSS: Mapping[str, tuple[str, ...]] = {
+    "flush": ("keys.flushed", *_DAMAGED_QUEUES),
+    "restart": ("server.emptied", "persistence.appendonly", "persistence.loaded"),
+    "rollback": ("persistence.appendonly", *_DAMAGED_QUEUES),
+    "eviction": ("keys.evicted", *RELATED["keys.evicted"]),
+}
+"""The same for a loss that the backup holds, by its kind."""
+
+Fold = Sequence[Diagnosis]
+"""The same finding in one or more queues."""
+
+
+class Problem(Struct, frozen=True):
+    """A finding, and the others that have the same cause."""
+
+    main: Fold
+    related: Sequence[Fold] = ()
+
+    @property
+    def first(self) -> Diagnosis:
+        """The finding that names the problem."""
+        return self.main[0]
+
+    @property
+    def findings(self) -> list[Diagnosis]:
+        """All of its findings."""
+        return [finding for fold in (self.main, *self.related) for finding in fold]
+
+    @property
+    def is_wrong_now(self) -> bool:
+        """Whether it affects jobs now, and is not only a warning."""
+        return any(finding.is_wrong_now for finding in self.findings)
+
+
+def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
+    """Return the problems among ranked findings. Lost jobs that can be restored come first."""
+    causes = _Causes(findings)
+    by_main: dict[object, tuple[list[Diagnosis], list[Diagnosis]]] = {}
+    for finding in sorted(findings, key=lambda finding: not finding.losses):
+        root = causes.root_of(finding)
+        main, related = by_main.setdefault(_fold_key(root), ([], []))
+        (main if root is finding else related).append(finding)
+    return [Problem(main, folded(related)) for main, related in by_main.values()]
+
+
+def folded(findings: Sequence[Diagnosis]) -> list[Fold]:
+    """Return the findings in groups that share a headline, in their order."""
+    folds: dict[object, list[Diagnosis]] = {}
+    for finding in findings:
+        folds.setdefault(_fold_key(finding), []).append(finding)
+    return list(folds.values())
+
+
+def _fold_key(finding: Diagnosis) -> object:
+    return finding.id, finding.what, finding.severity, finding.is_wrong_now, finding.node
+
+
+class _Causes:
+    """Finds the cause of a finding among the findings of its queue and of the server."""
+
+    def __init__(self, findings: Sequence[Diagnosis]) -> None:
+        self._by_place: dict[str, list[Diagnosis]] = {}
+        for finding in findings:
+            self._by_place.setdefault(finding.place, []).append(finding)
+
+    def root_of(self, finding: Diagnosis) -> Diagnosis:
+        """Return the first finding in a chain of causes; in a cycle, each stands alone."""
+        chain = [finding]
+        while cause := next(self._causes_of(chain[-1]), None):
+            if cause in chain:
+                return finding
+            chain.append(cause)
+        return chain[-1]
+
+    def _causes_of(self, finding: Diagnosis) -> Iterator[Diagnosis]:
+        for place in dict.fromkeys(("", finding.place)):
+            for other in self._by_place.get(place, ()):
+                is_here = other.node in ("", finding.node)
+                if other is not finding and is_here and _explains(other, finding):
+                    yield other
+
+
+def _explains(cause: Diagnosis, effect: Diagnosis) -> bool:
+    if effect.caused_by == cause.id:
+        return effect.is_over or not cause.is_over
+    if effect.is_over or not cause.is_wrong_now:
+        return False
+    of_losses = (name for loss in cause.losses for name in RELATED_TO_LOSS.get(loss.kind, ()))
+    return effect.id in (*RELATED.get(cause.id, ()), *of_losses)

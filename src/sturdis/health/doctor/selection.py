@@ -1,0 +1,62 @@
+"""Limits a result of `doctor` to some queues. What concerns the whole server stays."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from sturdis.errors import UsageError, closest
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.text.units import printable
+
+
+def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
+    """Return a result without the queues that are not named, as `NAME` or `PREFIX:NAME`.
+
+    Raises:
+        UsageError: `usage`: all queues were found, and none has one of the names.
+    """
+    queues = {*result.queues, *(state.queue for state in result.states)}
+    existing = {name for queue in queues for name in (queue.name, queue.base)}
+    missing = [name for name in names if name not in existing]
+    # After a loss the queue may be gone, and the findings of the server must still be shown.
+    is_complete = result.coverage is not None and result.coverage.is_complete
+    if missing and queues and is_complete and not _has_server_problem(result):
+        raise _no_such_queue(missing[0], existing, result)
+    others = {str(queue) for queue in queues if {queue.name, queue.base}.isdisjoint(names)}
+    states = [state for state in result.states if str(state.queue) not in others]
+
+    def selected(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
+        return [finding for finding in findings if finding.place not in others]
+
+    notes = [note for note in result.notes if note.partition(": ")[0] not in others]
+    notes += (f"no queue named {printable(name)} was found" for name in missing)
+    return replace(
+        result,
+        found=selected(result.found),
+        accepted=selected(result.accepted),
+        queues=[queue for queue in result.queues if str(queue) not in others],
+        states=states,
+        notes=notes,
+        facts=[(place, fact) for place, fact in result.facts if place not in others],
+        concerns=[concern for concern in result.concerns if concern.place not in others],
+        timeline=[moment for moment in result.timeline if moment.place not in others],
+        doubtful=[place for place in result.doubtful if place not in others],
+        last_completion=min(
+            filter(None, (state.last_completion for state in states)), default=None
+        ),
+    )
+
+
+def _has_server_problem(result: Diagnoses) -> bool:
+    return any(finding.is_wrong_now and not finding.queue for finding in result.found)
+
+
+def _no_such_queue(name: str, existing: set[str], result: Diagnoses) -> UsageError:
+    meant = closest(name, sorted(existing))
+    hint = f'. Did you mean "{printable(meant)}"?' if meant else ""
+    return UsageError(
+        "usage",
+        f"there is no queue named {printable(name)} on {result.target}",
+        why=f"no key and no worker has that name{hint}",
+        do=f"check all queues:\n  {result.commands.sturdis('doctor')}",
+    )
