@@ -63,7 +63,7 @@ def test_unwritable_file_keeps_the_verdict(tmp_path, name):
     with running("--ephemeral", "--server", "embedded"):
         answer = sturdis("verify", "--junit", name, cwd=tmp_path)
         assert (answer.returncode, error_code(answer)) == (15, "output.file")
-        assert "checks passed" in answer.stdout
+        assert answer.stdout.startswith("No problems found\n")
     unreached = sturdis("verify", NOWHERE, "--junit", name, cwd=tmp_path)
     assert (unreached.returncode, error_code(unreached)) == (13, "target.unreachable")
     assert unreached.stderr.startswith("warning: cannot write the file")

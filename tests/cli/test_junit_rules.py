@@ -80,8 +80,8 @@ def test_each_verdict_appears_in_its_case():
     (failure,) = told["fail"].iter("failure")
     assert skipped.attrib == {"message": "seen & <that>"}
     assert failure.attrib == {"type": "fail", "message": "seen & <that>"}
-    assert "do: set it" in (told["fail"].findtext("failure") or "")
-    assert "do: set it" in told["warn"].findtext("system-out", "")
+    assert "Fix: set it" in (told["fail"].findtext("failure") or "")
+    assert "Fix: set it" in told["warn"].findtext("system-out", "")
     properties = {one.attrib["name"]: one.attrib["value"] for one in suite.iter("property")}
     assert properties == {"target": "unix:///r?db=1", "verdict": "fail"}
 

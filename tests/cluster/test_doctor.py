@@ -11,7 +11,7 @@ from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.cluster.diagnosed import Diagnosed, doctor, redis, restarted, scale, small_disk, volume
 from tests.cluster.machine.places import LIMITED
-from tests.support.running import error_code, sturdis
+from tests.support.running import commands_in, error_code, sturdis
 
 pytestmark = pytest.mark.xdist_group("doctor")
 
@@ -66,7 +66,7 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     found = doctor(changed)
     assert found.ids == {"memory.policy", "configuration", "persistence.appendonly"}
     assert "maxmemory-policy allkeys-lru" in found.find("memory.policy")["seen"]
-    assert "timeout 600, not 0" in found.find("configuration")["seen"]
+    assert "timeout is 600 (expected 0)" in found.find("configuration")["seen"]
     for name, what in (
         ("memory.policy", "maxmemory-policy noeviction"),
         ("persistence.appendonly", "yes"),
@@ -75,7 +75,8 @@ def test_manual_setting_is_reported_with_an_undo_command(changed):
     # What is told to be typed mends it.
     for one in found.findings:
         if one["id"] != "persistence.fsync":
-            done = sturdis(*one["do"].split()[1:])
+            (command,) = commands_in(one["do"])
+            done = sturdis(*command.split()[1:])
             assert done.returncode == 0, one["do"] + done.stderr
     assert doctor(changed).ids == set()
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
-from tests.cluster.applying import Applying, typed
+from tests.cluster.applying import Applying, commands_in, typed
 from tests.cluster.deployments import POD, Deployed
 from tests.cluster.diagnosed import doctor, redis
 from tests.cluster.machine import cluster as machines
@@ -39,8 +39,8 @@ def moved_by_longhorn(deployed):
     """Change the policy as `verify` advises; the other tests of nodes need its default."""
     check = deployed.verify("--read-only").checks[CHECK]
     assert (check["verdict"], check["seen"].split()[-1]) == ("fail", "do-nothing")
-    command, _, remark = check["do"].partition("    ")
-    assert "whole cluster" in remark
+    (command,) = commands_in(check["do"])
+    assert "whole cluster" in check["do"].partition(command)[0]
     try:
         done = typed(command, deployed.file.parent)
         assert done.returncode == 0, done.stderr

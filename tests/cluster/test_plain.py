@@ -53,7 +53,9 @@ def test_a_pending_proxy_is_explained_and_the_server_still_serves(cluster, names
 
     verified = deployed.verify("--read-only")
     assert verified.verdict("cluster.service") == "pass"
-    assert "after 300s; the spec says 5s" in verified.checks["cluster.lost_node"]["seen"]
+    assert (
+        "after 300s, but sturdis.yaml specifies 5s" in verified.checks["cluster.lost_node"]["seen"]
+    )
     for verb in ("doctor", "restore"):
         advised = deployed.sturdis(verb)
         assert "profile: full and archive.store" in advised.stdout + advised.stderr

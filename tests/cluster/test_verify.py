@@ -102,7 +102,7 @@ def test_password_clears_all_warnings_and_is_never_shown(guarded):
          {"cluster.monitor": "a=b"}),
         ("service/redis-headless",
          '{"spec": {"ports": [{"name": "metrics", "port": 9121, "targetPort": "other"}]}}',
-         {"cluster.monitor": "no port metrics leads to the pod"}),
+         {"cluster.monitor": "no port metrics that routes to the pod"}),
         ("prometheusrule/redis", '{"metadata": {"labels": {"app.kubernetes.io/name": "x"}}}',
          {"cluster.drift": "prometheusrule/redis: metadata.labels[app.kubernetes.io/name] x"}),
         ("configmap/redis-config", '{"data": {"redis.conf": "appendonly no"}}',
@@ -189,7 +189,7 @@ def test_read_only_probes_from_the_server_pod(running):
     assert found.status == 0
     assert found.verdict("cluster.address") == "n/a"
     host = f"redis.{running.namespace}.svc.cluster.local"
-    assert f"{host} answers its own pod: PONG" in found.seen("cluster.address")
+    assert f"own pod, {host} answers: PONG" in found.seen("cluster.address")
     assert found.verdict("cluster.drift") == "pass"
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster import deployments
-from tests.cluster.applying import Applying
+from tests.cluster.applying import Applying, commands_in
 from tests.cluster.clusters import Cluster
 from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.support.running import error_code, sturdis
@@ -78,7 +78,7 @@ def test_never_suggests_apply_for_another_namespace(guarded, tmp_path):
     found = guarded.verify("-n", guarded.namespace, spec=elsewhere)
     context = guarded.cluster.context
     apply = f"sturdis apply --context {context} -n {guarded.namespace} --spec {elsewhere}"
-    assert found.checks["cluster.drift"]["do"] == apply
+    assert commands_in(found.checks["cluster.drift"]["do"]) == [apply]
     asked = guarded.sturdis("verify", "-n", guarded.namespace, "--restart", spec=elsewhere)
     again = f"sturdis verify --context {context} -n {guarded.namespace} --spec {elsewhere}"
     assert f"{again} --restart --yes" in asked.stderr
@@ -120,7 +120,7 @@ def test_documented_password_setup_passes(cluster, tmp_path):
         answer = sturdis("verify", *where, "--json", timeout=300)
         checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
         assert answer.returncode == 0, checks
-        assert "not made by Sturdis" not in checks["cluster.drift"]["seen"]
+        assert "not created by Sturdis" not in checks["cluster.drift"]["seen"]
 
 
 def test_foreign_namespace_causes_no_drift(cluster, namespace, tmp_path):
@@ -132,4 +132,4 @@ def test_foreign_namespace_causes_no_drift(cluster, namespace, tmp_path):
     )
     checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
     assert answer.returncode == 0, checks
-    assert f"namespace/{namespace}: not made by Sturdis" in checks["cluster.drift"]["seen"]
+    assert f"namespace/{namespace}: not created by Sturdis" in checks["cluster.drift"]["seen"]

@@ -34,8 +34,8 @@ def test_deleted_pod_keeps_data_and_downtime_is_reported(running):
     assert running.sturdis("cli", "set", "mine", "1").stdout == "OK\n"
     found = running.verify("--restart", "--yes")
     assert found.verdict(CHECK) == "pass"
-    assert "survived; down for" in found.seen(CHECK)
-    assert "delete the pod" in found.aside, "the plan"
+    assert "survived. The server was down for" in found.seen(CHECK)
+    assert "Delete the pod" in found.aside, "the plan"
     assert uid(running) != before
     assert running.sturdis("cli", "get", "mine").stdout == "1\n"
     assert running.sturdis("cli", "keys", "sturdis:verify*").stdout.strip() == ""
@@ -65,4 +65,4 @@ def test_warns_of_an_earlier_exit_with_its_reason(running):
     running.kubectl("wait", f"pod/{POD}", "--for=condition=Ready", "--timeout=60s")
     found = running.verify()
     assert found.verdict("cluster.pod") == "warn"
-    assert "container redis was restarted once, last after" in found.seen("cluster.pod")
+    assert "Container redis was restarted once, most recently after" in found.seen("cluster.pod")

@@ -44,7 +44,7 @@ def test_missing_permission_is_named_and_its_checks_are_unknown(guarded):
         "bullmq.job": f"permission to get secret/{SECRET}",
         "memory.overcommit": f"permission to get pods/exec of {POD}",
         "metrics": f"permission to get pods/portforward of {POD}",
-        "cluster.address": "may not delete pods",
+        "cluster.address": "permission to delete pods",
         "cluster.monitor": "permission to get servicemonitor/redis",
         "cluster.drift": "permission to get servicemonitor/redis",
     }.items():
@@ -63,7 +63,7 @@ def test_uses_granted_permissions(guarded):
         assert found.verdict(check) == "pass"
     assert found.verdict("cluster.address") == "unknown"
     host = f"redis.{guarded.namespace}.svc.cluster.local"
-    assert f"{host} answers its own pod: PONG" in found.seen("cluster.address")
+    assert f"own pod, {host} answers: PONG" in found.seen("cluster.address")
 
 
 def test_given_password_replaces_an_unreadable_secret(guarded, tmp_path):

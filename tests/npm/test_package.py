@@ -10,6 +10,7 @@ import pytest
 from sturdis import __version__
 from tests import documents
 from tests.support.npm_project import FILES, NONE_LEFT, STURDIS, Project, registry
+from tests.support.running import commands_in
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = [pytest.mark.tier("node"), pytest.mark.tier("sandbox")]
@@ -105,7 +106,7 @@ def test_advice_runs_as_printed_and_users_text_stays(project):
     inside = (
         f"{STURDIS} cli config set maxmemory-policy allkeys-lru; {STURDIS} verify --json; "
         f"{STURDIS} cli echo 'run sturdis doctor'; "
-        f"$({STURDIS} verify | sed -n 's/^  do: *\\(.*noeviction\\)$/\\1/p'); "
+        f"$({STURDIS} verify | sed -n 's/^    \\(.*noeviction\\)$/\\1/p'); "
         f"{STURDIS} cli config get maxmemory-policy"
     )
     done = project.run(
@@ -113,7 +114,7 @@ def test_advice_runs_as_printed_and_users_text_stays(project):
     )
     _ok, report, *rest = done.stdout.splitlines()
     advice = "./node_modules/.bin/sturdis cli config set maxmemory-policy noeviction"
-    assert advice in [finding["do"] for finding in json.loads(report)["checks"]]
+    assert [advice] in [commands_in(finding["do"]) for finding in json.loads(report)["checks"]]
     assert rest == ["run sturdis doctor", "OK", "maxmemory-policy", "noeviction"]
 
 

@@ -31,6 +31,7 @@ from tests.support.healthy_facts import (
     on_machine,
     with_queue,
 )
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -109,7 +110,7 @@ def test_each_fault_fails_only_its_check_and_gives_advice(facts, check):
 def test_metrics_that_come_too_late_are_unknown():
     slow = replace(HEALTHY, scrape=NoScrape("http://x", "no answer within 10s", timed_out=True))
     assert not_passed(slow) == {"metrics": Verdict.UNKNOWN}
-    assert finding(slow, "metrics").do == "curl -s http://x"
+    assert finding(slow, "metrics").do.endswith(":\n  curl -s http://x")
 
 
 @pytest.mark.parametrize(
@@ -182,19 +183,19 @@ def test_a_setting_of_the_spec_is_no_drift():
     spec = Spec(memory=Memory(limit="2Gi"))
     assert not_passed(HEALTHY, spec) == {"configuration": Verdict.WARN}
     do = finding(HEALTHY, "configuration", spec).do
-    assert do == "sturdis cli config set maxmemory 1288490188"
+    assert commands_in(do) == ["sturdis cli config set maxmemory 1288490188"]
     assert not_passed(configured(maxmemory="1288490188"), spec) == {}
 
 
 def test_advised_command_fixes_a_wrong_setting():
     do = finding(configured(maxmemory_policy="volatile-lru"), "memory.policy").do
-    assert do == "sturdis cli config set maxmemory-policy noeviction"
+    assert commands_in(do) == ["sturdis cli config set maxmemory-policy noeviction"]
 
 
 def test_advice_at_most_doubles_a_foreign_servers_limit():
     full = {"maxmemory": str(GIB), "used_memory": str(GIB)}
     facts = replace(on_machine(memory_limit=64 * GIB), info=INFO | full, has_spec=False)
-    assert raise_limit(Spec(), facts).startswith("sturdis cli config set maxmemory 2gb")
+    assert commands_in(raise_limit(Spec(), facts)) == ["sturdis cli config set maxmemory 2gb"]
 
 
 @pytest.mark.parametrize(
@@ -210,9 +211,8 @@ def test_advises_a_size_only_for_a_server_with_its_own_limit(machine, size):
     unlimited = configured(maxmemory="0", maxmemory_policy="allkeys-lru")
     do = finding(replace(unlimited, machine=machine, has_spec=False), "memory.maxmemory").do
     assert do.endswith(f"sturdis cli config set maxmemory {size} maxmemory-policy noeviction")
-    assert do.startswith("choose a SIZE in mb or gb: well above the 1 MiB in use") == (
-        size == "SIZE"
-    )
+    asks_for_a_size = do.startswith("choose a SIZE") and "well above the 1 MiB in use" in do
+    assert asks_for_a_size == (size == "SIZE")
 
 
 def test_full_host_gets_advice_to_add_memory():

@@ -32,6 +32,7 @@ from tests.support.in_cluster import (
     with_live,
     with_pod,
 )
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -99,7 +100,7 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_pod(container(state={"running": {}})),
-            "cluster.pod", Verdict.FAIL, "not ready: container redis",
+            "cluster.pod", Verdict.FAIL, "Not ready: container redis",
         ),
         (
             with_pod(put("metadata", "deletionTimestamp", value="2026-11-25T10:00:00Z")),
@@ -115,11 +116,11 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_pod(put("spec", "containers", 0, "image", value="redis:7.2.0")),
-            "cluster.image", Verdict.FAIL, "redis runs redis:7.2.0, not redis:8.2.10",
+            "cluster.image", Verdict.FAIL, "redis runs redis:7.2.0 instead of redis:8.2.10",
         ),
         (
             with_pod(put("spec", "containers", 1, "image", value="a.test/exporter:latest")),
-            "cluster.image", Verdict.FAIL, "without a tag, or with one that moves",
+            "cluster.image", Verdict.FAIL, "without a tag, or with `latest`",
         ),
         (
             with_live(STATEFUL_SET, put("spec", "replicas", value=3)),
@@ -139,15 +140,15 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_claim(put("spec", "storageClassName", value="standard")),
-            "cluster.claim", Verdict.FAIL, "standard, not longhorn-replicated",
+            "cluster.claim", Verdict.FAIL, "standard instead of longhorn-replicated",
         ),
         (
             with_claim(put("status", "capacity", "storage", value="5Gi")),
-            "cluster.claim", Verdict.FAIL, "growing to 10 GiB",
+            "cluster.claim", Verdict.FAIL, "being resized to 10 GiB",
         ),
         (
             with_claim(put("spec", "resources", "requests", "storage", value="20Gi")),
-            "cluster.claim", Verdict.WARN, "growing to 20 GiB",
+            "cluster.claim", Verdict.WARN, "being resized to 20 GiB",
         ),
         (
             seen(claim=None), "cluster.claim", Verdict.FAIL, "data-redis-0 does not exist",
@@ -170,7 +171,7 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_live(SERVICE, put("spec", "ports", 0, "targetPort", value="metrics")),
-            "cluster.service", Verdict.FAIL, "leads to port metrics",
+            "cluster.service", Verdict.FAIL, "routes to port metrics",
         ),
         (
             with_live(SERVICE, put("spec", "clusterIP", value="None")),
@@ -186,7 +187,7 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             seen(from_another_pod=NOT_TRIED),
-            "cluster.address", Verdict.NOT_APPLICABLE, "it would write; redis.redis.svc",
+            "cluster.address", Verdict.NOT_APPLICABLE, "own pod, redis.redis.svc",
         ),
         (
             seen(from_another_pod=Unseen("quota"), from_its_own_pod=Unseen("no exec")),
@@ -198,7 +199,7 @@ def test_open_port_warns_with_a_fix():
         ),
         (
             with_live(SERVICE_MONITOR, put("spec", "selector", "matchLabels", value={"a": "b"})),
-            "cluster.monitor", Verdict.FAIL, "labelled a=b",
+            "cluster.monitor", Verdict.FAIL, "labeled a=b",
         ),
         (
             seen(live=LIVE | {MONITOR: None}),
@@ -212,7 +213,7 @@ def test_open_port_warns_with_a_fix():
             with_live(
                 SERVICE_MONITOR, put("spec", "namespaceSelector", value={"matchNames": ["x"]})
             ),
-            "cluster.monitor", Verdict.FAIL, "looks only in namespace x",
+            "cluster.monitor", Verdict.FAIL, "only looks in namespace x",
         ),
         (
             seen(services=Unseen("may not list")),
@@ -238,7 +239,7 @@ def test_larger_claim_warns_and_smaller_claim_fails():
     smaller = finding(IN_CLUSTER, "cluster.claim", Spec(storage=Storage(size="20Gi")))
     assert (larger.verdict, smaller.verdict) == (Verdict.WARN, Verdict.FAIL)
     assert "storage.size: 10Gi" in larger.do
-    assert smaller.do == "sturdis grow --context test"
+    assert commands_in(smaller.do) == ["sturdis grow --context test"]
 
 
 def test_skips_monitor_when_the_spec_disables_it():
@@ -249,7 +250,7 @@ def test_skips_monitor_when_the_spec_disables_it():
 def test_unsupported_kinds_are_not_drift():
     facts = seen(live=LIVE | {MONITOR: NotVisible("not known")})
     answer = finding(facts, "cluster.drift")
-    assert (answer.verdict, "not compared" in answer.seen) == (Verdict.PASS, True)
+    assert (answer.verdict, "Not compared" in answer.seen) == (Verdict.PASS, True)
 
 
 OURS = put("metadata", "managedFields", value=[{"manager": "sturdis", "operation": "Apply"}])
@@ -260,7 +261,7 @@ def test_foreign_namespace_is_noted_but_not_drift():
     bare = changed(LIVE[ref], put("metadata", "labels", value={"team": "a"}))
     answer = finding(seen(live=LIVE | {ref: bare}), "cluster.drift")
     assert answer.verdict is Verdict.PASS
-    assert "namespace/redis: not made by Sturdis" in answer.seen
+    assert "namespace/redis: not created by Sturdis" in answer.seen
     by_us = changed(bare, OURS)
     assert finding(seen(live=LIVE | {ref: by_us}), "cluster.drift").verdict is Verdict.FAIL
     labels = LIVE[ref]["metadata"]["labels"] | {"pod-security.kubernetes.io/enforce": "baseline"}
@@ -300,4 +301,5 @@ def test_advice_under_argo_cd_points_to_git():
     kept = changed(LIVE[ref], lambda it: it["spec"].update(replicas=3))
     kept["metadata"]["managedFields"] = [{"manager": "argocd-controller", "operation": "Apply"}]
     do = finding(seen(live=LIVE | {ref: kept}), "cluster.drift").do
-    assert do == "sturdis render -o DIR    and commit the result"
+    assert commands_in(do) == ["sturdis render -o DIR"]
+    assert do.endswith("\nThen commit the rendered files")

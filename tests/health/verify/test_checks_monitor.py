@@ -51,8 +51,9 @@ def test_the_monitor_passes_only_if_both_selectors_match(found, is_selected):
 
 def test_the_missing_label_is_named_and_one_matching_prometheus_is_enough():
     ignored = judged(prometheus(STACK, {}))
-    assert "Prometheus monitoring/main selects only monitors labelled release=stack" in ignored.seen
-    assert "`labels` in the spec" in ignored.do
+    assert "Prometheus monitoring/main only selects ServiceMonitors" in ignored.seen
+    assert ignored.seen.endswith("labeled release=stack")
+    assert "`labels` in sturdis.yaml" in ignored.do
     assert judged(prometheus(STACK, {}), PROMETHEUS).verdict is Verdict.PASS
 
 

@@ -24,7 +24,7 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         (WELL, "sentinel.replicas", Verdict.PASS, "2 of 2"),
         (
             replace(WELL, sentinels=(replace(VIEWS[0], master="n:1"), *VIEWS[1:])),
-            "sentinel.master", Verdict.FAIL, "redis://sa:1 names n:1",
+            "sentinel.master", Verdict.FAIL, "redis://sa:1 reports n:1",
         ),
         (replace(WELL, sentinels=(SILENT,) * 3), "sentinel.master", Verdict.UNKNOWN, "no sentinel"),
         (
@@ -33,7 +33,7 @@ AWAY = ReplicaView("redis://r:1", "it is down")
         ),
         (
             replace(WELL, sentinels=(SILENT, *VIEWS[1:])),
-            "sentinel.master", Verdict.UNKNOWN, "no answer from redis://sa:1",
+            "sentinel.master", Verdict.UNKNOWN, "No answer from redis://sa:1",
         ),
         (SentinelFacts("q", (SILENT,), ()), "sentinel.replicas", Verdict.UNKNOWN, "no sentinel"),
         (replace(WELL, sentinels=(ALONE,)), "sentinel.quorum", Verdict.FAIL, "0 of 1"),

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.verify import checks
+from sturdis.health.verify.checks.memory import LEAVE_CACHE
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.facts import NOT_TRIED, KeySample, NotVisible, Unseen
 from sturdis.model.report import Verdict
@@ -154,10 +155,10 @@ def test_only_a_complete_search_shows_that_a_server_is_a_cache(change):
         sample=KeySample(500, 200_000, 0, 0, ()),
         has_spec=False,
     )
-    assert finding(cache, "memory.policy").do.startswith("leave it")
+    assert finding(cache, "memory.policy").do == LEAVE_CACHE
     policy = finding(replace(cache, **change), "memory.policy")
     assert (policy.seen, "noeviction" in policy.do) == ("maxmemory-policy allkeys-lru", True)
-    assert not policy.do.startswith("leave it")
+    assert LEAVE_CACHE not in policy.do
 
 
 @pytest.mark.parametrize(

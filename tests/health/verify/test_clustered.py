@@ -127,7 +127,7 @@ def test_reports_fault_of_another_master_with_its_node(tmp_path):
         assert checked["bullmq.release"]["verdict"] == "warn"
         assert checked["bullmq.release"]["seen"].startswith(f"{node}: BullMQ 6.2.0")
         advice = checked["memory.policy"]["do"]
-        assert "leave it" not in advice, "a master without queues is not a cache of its own"
+        assert "is a cache" not in advice, "a master without queues is not a cache of its own"
         assert all(f"sturdis cli {url(one)} config set" in advice for one in (named, other))
         assert (report["coverage"]["nodes_searched"], report["coverage"]["complete"]) == (2, True)
 
@@ -159,4 +159,4 @@ def test_every_master_is_fixed(tmp_path):
         assert other.info("persistence")["aof_enabled"] == "1"
 
         healed = sturdis("doctor", url(named), "--heal", "--yes")
-        assert healed.stdout.count("nothing to heal") == 2
+        assert healed.stdout.count("Nothing to repair") == 2

@@ -10,7 +10,7 @@ from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.model import address
 from tests.support import dragonfly
-from tests.support.running import sturdis, type_line
+from tests.support.running import commands_in, sturdis, type_line
 from tests.support.verdicts import not_passed
 
 pytestmark = pytest.mark.tier("embedded")
@@ -66,7 +66,7 @@ def test_missing_aof_is_the_worst_finding(tmp_path):
         found = json.loads(sturdis("doctor", "--json", url).stdout)
     (only,) = found["findings"]
     assert only["id"] == "persistence.appendonly"
-    assert f"snapshot_cron {dragonfly.CRON}" in only["seen"]
+    assert f"snapshot_cron setting is {dragonfly.CRON}" in only["seen"]
     advice = " ".join(one["do"] for one in found["findings"])
     assert "config set" not in advice
     assert "bgrewriteaof" not in advice
@@ -78,8 +78,8 @@ def test_advises_a_snapshot_schedule_if_missing(tmp_path):
         link.call("CONFIG", "SET", "snapshot_cron", "")
         link.call("CONFIG", "SET", "dbfilename", "dump-{timestamp}")
         (only,) = json.loads(sturdis("doctor", "--json", url).stdout)["findings"]
-        assert "or the disk fills" in only["do"]
-        type_line(only["do"].partition("    ")[0])
+        assert "or the disk will fill up" in only["do"]
+        type_line(commands_in(only["do"])[0])
         assert link.call("CONFIG", "GET", "snapshot_cron")[1] == b"* * * * *"
 
 

@@ -12,6 +12,7 @@ from uuid import uuid4
 import pytest
 
 from sturdis.health.verify.own_keys import REGISTER, RUN_SECONDS, mark
+from sturdis.model.facts import NOT_TRIED
 from tests.support.running import SERVERS, STURDIS, sturdis
 from tests.support.servers import Server, TcpProxy, start_server, wait_until
 
@@ -175,7 +176,7 @@ def test_a_read_only_run_sends_nothing_that_writes(server, tmp_path):
         assert not {name for name in used(running) if name.startswith(("eval", "fcall"))}
         assert keys(running) == before
     report = json.loads(answer.stdout)
-    skipped = [one for one in report["checks"] if one["seen"] == "not tried: it would write"]
+    skipped = [one for one in report["checks"] if one["seen"] == NOT_TRIED.reason]
     assert {one["id"] for one in skipped} >= {"roundtrip", "bullmq.job"}
     assert {one["verdict"] for one in skipped} == {"n/a"}
     assert all("--write" in one["do"] for one in skipped)

@@ -92,5 +92,5 @@ def test_timed_out_search_gives_no_verdict_on_cache_or_queues(tmp_path):
     found = {one.check: one for one in report.findings}
     assert report.coverage.keys_searched < report.coverage.keys == 100_000
     assert found["bullmq.release"].verdict is Verdict.UNKNOWN
-    assert "no BullMQ queue" not in found["memory.policy"].seen
+    assert "BullMQ queue" not in found["memory.policy"].seen
     assert "of 100,000 keys" in observe_queues.left_out(search.databases, (), search.coverage)

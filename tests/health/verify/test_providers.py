@@ -149,7 +149,7 @@ def test_fields_that_upstash_never_reports_do_not_make_checks_unknown(server):
         assert found[check].verdict is Verdict.NOT_APPLICABLE
         assert found[check].seen == "Upstash does not report role"
     assert found["clients"].verdict is Verdict.PASS
-    assert found["clients"].seen.endswith("the provider does not report rejected connections")
+    assert found["clients"].seen.endswith("The provider does not report rejected connections")
 
 
 @with_server
@@ -158,7 +158,7 @@ def test_fields_that_upstash_usually_omits_are_used_if_present(server):
         proxy.info |= {"rejected_connections": "3"}
         clients = observed(proxy, "upstash")["clients"]
     assert clients.verdict is Verdict.WARN
-    assert clients.seen.endswith("3 were rejected")
+    assert clients.seen.endswith("3 connections were rejected")
 
 
 @pytest.mark.slow
@@ -185,7 +185,7 @@ def test_advice_fits_the_provider(server, key):
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
         proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
         found = observed(proxy, key)
-    assert provider.no_eviction in found["memory.policy"].do.split("\n")
+    assert f"\n{provider.no_eviction}\n" in f"\n{found['memory.policy'].do}\n"
     assert found["clients"].verdict is Verdict.FAIL
     durability = found["persistence.appendonly"]
     if provider.persistence == "built in":

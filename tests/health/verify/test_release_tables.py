@@ -36,7 +36,7 @@ def judged(release):
 def advised(release):
     """Return every release that the findings tell the user to run."""
     advice = " ".join(found.do for found in judged(release) if found.verdict is not Verdict.PASS)
-    return {servers.release_of(*named) for named in re.findall(r"run (\w+) ([\d.]+)", advice)}
+    return {servers.release_of(*named) for named in re.findall(r"switch to (\w+) ([\d.]+)", advice)}
 
 
 def test_the_tested_releases_are_exactly_those_of_the_matrix():
@@ -101,24 +101,24 @@ def test_default_image_passes_and_is_labelled_tested_correctly(image):
 @pytest.mark.parametrize(
     ("fields", "guarded", "harm"),
     [
-        ({"redis_version": "7.0.15"}, True, "lets clients run code"),
-        ({"redis_version": "7.0.15"}, False, "lets clients run code, and another can lose jobs"),
-        ({"valkey_version": "8.1.10"}, False, "can lose jobs"),
-        ({"dragonfly_version": "df-v1.30.0"}, False, "breaks QueueEvents"),
+        ({"redis_version": "7.0.15"}, True, "known vulnerabilities"),
+        ({"redis_version": "7.0.15"}, False, "known vulnerabilities and a known data-loss bug"),
+        ({"valkey_version": "8.1.10"}, False, "a known data-loss bug"),
+        ({"dragonfly_version": "df-v1.30.0"}, False, "a known bug that breaks QueueEvents"),
     ],
 )
 def test_defect_headline_matches_its_evidence(fields, guarded, harm):
     info = {name: value for name, value in INFO.items() if name != "valkey_version"}
     defects = finding(replace(HEALTHY, info=info | fields, guarded=guarded), "server.defects")
     assert defects.verdict is Verdict.WARN
-    assert defects.problem == f"a known defect of this release {harm}"
+    assert defects.problem == f"this server version has {harm}"
 
 
 @pytest.mark.parametrize(
     ("version", "cure", "guarded_release"),
     [
-        ("6.2.24", "run valkey 9.1.5 ", "redis 7.2.16"),
-        ("7.0.15", "run valkey 9.1.5 ", "redis 7.2.16"),
+        ("6.2.24", "switch to valkey 9.1.5 ", "redis 7.2.16"),
+        ("7.0.15", "switch to valkey 9.1.5 ", "redis 7.2.16"),
         ("7.4.0", "use the Compose file ", "redis 7.4.11"),
         ("8.2.11", "use the Compose file ", "redis 8.2.11"),
     ],
@@ -130,5 +130,5 @@ def test_cure_for_a_torn_write_comes_first_and_reads_the_data(version, cure, gua
     assert first.startswith(cure)
     assert f"`sturdis render` with {guarded_release}" in first
     assert first.endswith(SO_SAVE)
-    assert export.startswith("sturdis queues export")
-    assert restore.startswith("sturdis queues restore")
+    assert export.startswith("  sturdis queues export")
+    assert restore.startswith("  sturdis queues restore")

@@ -24,7 +24,7 @@ from sturdis.model.replies import text
 from sturdis.model.report import Severity
 from tests.support.examining import SETTINGS, add, examined, ids, told
 from tests.support.faults import url_of
-from tests.support.running import sturdis, type_line
+from tests.support.running import commands_in, sturdis, type_line
 from tests.support.servers import LOOPBACK, PATIENCE, Server, start_server, wait_until
 
 pytestmark = pytest.mark.tier("embedded")
@@ -53,9 +53,7 @@ def only_critical(found: Diagnoses) -> Diagnosis:
 
 def type_command(advice: str, words: str) -> str:
     """Type the command of the advice that has these words."""
-    (command,) = (
-        found for found in re.findall(r"sturdis .*?(?=    |\n|$)", advice) if words in found
-    )
+    (command,) = (found for found in commands_in(advice) if words in found)
     return type_line(command)
 
 
@@ -131,7 +129,7 @@ def test_stopping_a_writing_script_loses_only_its_writes(server, tmp_path):
         with pytest.raises(subprocess.CalledProcessError) as refused:
             type_command(do, "script kill")
         assert "UNKILLABLE" in refused.value.stdout
-        assert "without an append-only file also ALL JOBS" in do
+        assert "Without an append-only file, it also loses ALL JOBS" in do
         type_command(do, "shutdown nosave")
         server.process.wait()
     with start_server(tmp_path / "data", *SETTINGS) as again:
@@ -154,7 +152,7 @@ def test_advice_fixes_a_failed_snapshot(server, tmp_path, cure):
         found = only_critical(examined(server))
     assert found.what == "writes are refused: the last snapshot failed"
     assert str(tmp_path / "data") in found.seen
-    assert "MISCONF errors within" in found.seen
+    assert "MISCONF errors in" in found.seen
     if cure == " bgsave":
         in_the_way.rmdir()
     type_command(found.do, cure)
@@ -251,7 +249,7 @@ def test_reports_wrong_password_without_showing_it(server):
         with pytest.raises(AccessError):
             Link(swapped)
     found = examined(server)
-    assert "WRONGPASS: 3 times" in told(found, "clients.denied").seen
+    assert "WRONGPASS: 3 failed logins" in told(found, "clients.denied").seen
     assert "s3cret" not in repr(found)
 
 
@@ -288,7 +286,7 @@ def test_advice_works_in_a_container(tmp_path):
     with start_server(folder, before=own_processes) as server:
         asyncio.run(add(url_of(server), JOBS))
         do = told(run.doctor(url_of(server)), "persistence.appendonly").do
-        type_line(re.findall("`(.*)`", do)[0])
+        type_line(commands_in(do)[0])
         type_command(do, "bgsave")
         type_command(do, "config set")
 

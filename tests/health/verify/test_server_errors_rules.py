@@ -12,6 +12,7 @@ from sturdis.model.facts import NotVisible, Pinged, Refused, SentinelFacts, Sent
 from sturdis.model.spec import Spec
 from tests.documents import ROOT
 from tests.support.healthy_facts import GIB, HEALTHY, configured, finding, informed
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -60,7 +61,8 @@ def test_one_error_has_one_finding_with_advice(facts, error, cause):
 
 def test_a_function_is_killed_by_its_own_command():
     busy = Pinged("BUSY Redis is busy running a script. You can only call FUNCTION KILL or", 1)
-    assert finding(replace(HEALTHY, ping=busy), "ping").do.startswith("sturdis cli function kill")
+    do = finding(replace(HEALTHY, ping=busy), "ping").do
+    assert commands_in(do)[0] == "sturdis cli function kill"
 
 
 def test_loading_shows_its_progress():
@@ -76,7 +78,7 @@ def test_a_managed_server_is_not_sent_config_set():
 @pytest.mark.parametrize("folder", ["/etc", "/etc/cron.d", "/var/spool/cron", "/root/.ssh"])
 def test_no_snapshot_is_written_to_a_hijacked_path(folder):
     do = finding(replace(configured(dir=folder), ping=SNAPSHOT), "ping").do
-    assert "intruders" in do
+    assert "Attackers" in do
     assert "cli bgsave" not in do
 
 

@@ -126,7 +126,7 @@ def test_a_full_cache_is_left_alone_until_it_has_a_queue(tmp_path):
         faults.fill_a_queue(server)
         found = examined(server)
     assert ids(found) >= {"memory.policy", "keys.evicted", "persistence.appendonly"}
-    assert "any restart loses everything" in told(found, "persistence.appendonly").seen
+    assert "any restart loses all data" in told(found, "persistence.appendonly").seen
 
 
 @pytest.mark.tier("embedded")

@@ -14,7 +14,7 @@ from sturdis.model import servers
 from sturdis.model.address import Address
 from sturdis.model.facts import Refused
 from tests.support.healthy_facts import USUAL_CHECKS
-from tests.support.running import SERVERS, running, sturdis
+from tests.support.running import SERVERS, commands_in, running, sturdis
 from tests.support.servers import TcpProxy, start_server, wait_until
 from tests.support.verdicts import NOT_SHOWN_HERE, not_passed, verdicts
 
@@ -62,8 +62,9 @@ def test_wrong_setting_fails_one_check_and_advice_fixes_it(setting, value, check
         }
         report = json.loads(sturdis("verify", "--json").stdout)
         do = next(one["do"] for one in report["checks"] if one["id"] == check)
-        assert do == f"sturdis cli config set {mended_by}"
-        assert sturdis(*do.split()[1:]).stdout == "OK\n"
+        (command,) = commands_in(do)
+        assert command == f"sturdis cli config set {mended_by}"
+        assert sturdis(*command.split()[1:]).stdout == "OK\n"
         assert not_passed() == (0, {})
 
 

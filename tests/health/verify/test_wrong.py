@@ -321,7 +321,7 @@ def test_failover_is_not_a_settings_change(tmp_path):
             replica.call_all([("BGREWRITEAOF",)])
             wait_until(is_rewritten, "its append-only file is rewritten")
             said = sturdis("verify", url_of(replica)).stdout
-            assert "its role was changed" in said
+            assert "role was changed" in said
             assert "were changed" not in said
             replica.call("CONFIG", "SET", "appendonly", "yes")
             assert "settings were changed" in sturdis("verify", url_of(replica)).stdout
