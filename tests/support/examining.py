@@ -8,11 +8,10 @@ import sys
 from pathlib import Path
 
 from bullmq import Queue
-from msgspec.structs import replace
 
-from sturdis.cli.doctor import diagnoses
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from tests.support.answers import require_properties
 from tests.support.faults import url_of
 from tests.support.servers import Server
 
@@ -30,25 +29,10 @@ SETTINGS = ("--maxmemory", "200mb", "--appendonly", "yes", "--timeout", "0")
 
 
 def examined(target: Server | str) -> Diagnoses:
-    """Run doctor. Whatever the incident, its answer must fit a screen and hide no trouble."""
+    """Run doctor. Whatever the incident, its output must have the properties in `answers`."""
     result = run.doctor(target if isinstance(target, str) else url_of(target))
-    require_short_answer(result)
+    require_properties(result)
     return result
-
-
-def require_short_answer(result: Diagnoses) -> None:
-    """Hold the limits on lines for the trouble of each queue, and for that of the server."""
-    present = [finding for finding in result.found if finding.is_wrong_now]
-    standing = [finding for finding in result.found if not finding.is_wrong_now]
-    answer = diagnoses.text(result, verbose=False)
-    assert all(f"[{finding.id}]" in answer for finding in present), answer
-    if result.jobs_now == "ok":
-        assert len(answer.splitlines()) <= 8, answer
-    for place in {finding.place for finding in present}:
-        incident = [finding for finding in present if finding.place == place]
-        answer = diagnoses.text(replace(result, found=incident + standing), verbose=False)
-        assert len(answer.splitlines()) <= 20, answer
-        assert any(line.startswith("  why:") for line in answer.splitlines()[:8]), answer
 
 
 def ids(found: Diagnoses) -> set[str]:

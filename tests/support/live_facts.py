@@ -18,6 +18,7 @@ from sturdis.model.bullmq.queues import MemoryShare, Queue
 from sturdis.model.facts import NOT_TRIED, NotVisible
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
+from tests.support.answers import require_nothing_hidden, require_true_first_line
 
 MAILS = Queue("bull", "mails")
 NAME = "bull:bWFpbHM="
@@ -65,7 +66,10 @@ def sight(**live: Any) -> RunningServer:
 
 
 def found(seen: RunningServer) -> list[Diagnosis]:
-    return list(run.judge_server(Spec(), seen).found)
+    result = run.judge_server(Spec(), seen)
+    require_nothing_hidden(result)
+    require_true_first_line(result)
+    return list(result.found)
 
 
 def ids(seen: RunningServer) -> list[str]:

@@ -1,0 +1,141 @@
+"""The properties of doctor's default output, which hold for every incident."""
+
+import random
+import re
+from functools import cache
+
+from msgspec.structs import replace
+
+from sturdis.cli.doctor import diagnoses, folding
+from sturdis.cli.shared.terminal import unpainted
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.health.doctor import archive, problems
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.logs import findings, kinds, merging
+from sturdis.health.doctor.logs.scan import scan
+from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.text.pasteable import advice_lines
+
+LOG_VALUES = {
+    "{}": "x", "{n}": "12", "{address}": "10.0.0.1:6379", "{host}": "cache", "{command}": "eval",
+    "{policy}": "allkeys-lru", "{slot}": "12", "{id}": "7", "{name}": "cache:6379",
+}  # fmt: skip
+
+GOOD_NEWS = ("Jobs are being processed", "No jobs are stuck")
+
+RESTORE = "sturdis restore backup --into redis://h:1"
+
+
+def screen_of(result: Diagnoses, *, verbose: bool = False) -> str:
+    return unpainted(diagnoses.text(result, verbose=verbose))
+
+
+def require_properties(result: Diagnoses) -> None:
+    require_nothing_hidden(result)
+    require_true_first_line(result)
+    if result.coverage is not None:
+        require_no_loss_from_evidence(result)
+
+
+def require_nothing_hidden(result: Diagnoses) -> None:
+    screen = screen_of(result)
+    for finding in result.found:
+        assert f"[{finding.id}]" in screen, (finding.id, screen)
+    for finding in _described(result):
+        evidence = finding.seen.removeprefix(f"{finding.place}: ")
+        _require_text(screen, evidence, finding.in_brief().why)
+        _require_steps(screen, finding)
+    notes = (*result.notes, *(f"{place}: {fact}" for place, fact in result.facts))
+    places = {"", *map(str, result.queues)}
+    for note in notes if len(places) <= folding.QUEUES_SHOWN else ():
+        place, _colon, rest = note.partition(": ")
+        _require_text(screen, rest if place in places else note)
+    _require_text(screen, *(gap.reason for gap in result.unseen))
+    assert "--verbose" not in screen
+
+
+def _described(result: Diagnoses) -> list[Diagnosis]:
+    """Return the findings apart from repeats in further queues."""
+    folds = problems.folded(result.found)
+    return [finding for fold in folds for finding in fold[: folding.QUEUES_SHOWN]]
+
+
+def _require_text(screen: str, *texts: str) -> None:
+    words = _words(screen)
+    for line in (line for text in texts for line in text.split("\n")):
+        assert _words(line) in words, (line, screen)
+
+
+def _words(text: str) -> str:
+    return " ".join(re.findall(r"\w+", text.lower()))
+
+
+def _require_steps(screen: str, finding: Diagnosis) -> None:
+    lines = {line.strip() for line in screen.split("\n")}
+    for step, is_command in advice_lines(finding.in_brief().do):
+        if is_command:
+            assert step.strip() in lines, (step, screen)
+        elif _words(step) != _words(RESTORE_FIRST):  # a restore command takes its place
+            _require_text(screen, step)
+
+
+def require_true_first_line(result: Diagnoses) -> None:
+    first, *_middle, last = screen_of(result).split("\n")
+    has_problem = re.search(r": [\d,]+ problems?\b", last) is not None
+    assert has_problem == result.is_wrong_now, last
+    if first.startswith(GOOD_NEWS):
+        assert result.jobs_now == "ok", first
+    is_all_well = not (result.found or result.concerns or result.unseen or result.doubtful)
+    if first in GOOD_NEWS:
+        assert is_all_well, first
+        assert re.search(r": no (current )?problems found(, \d+ ignored)?\.$", last), last
+    if is_all_well and result.jobs_now == "ok" and not result.accepted:
+        assert first in GOOD_NEWS
+    affected = {finding.queue for finding in result.found if finding.is_wrong_now}
+    affected |= {concern.place.removeprefix("bull:") for concern in result.concerns}
+    for name in (
+        affected - {""}
+        if len({queue.name for queue in result.queues}) == len(result.queues)
+        else ()
+    ):
+        assert not re.search(rf"(?m)^(\S+:)?{re.escape(name)} +ok ", screen_of(result)), name
+
+
+def require_no_loss_from_evidence(result: Diagnoses) -> None:
+    """Add logs and a backup, and require every finding and step that was there before."""
+    logs = _findings_of_logs()
+    chance = random.Random(len(result.found))  # noqa: S311
+    with_more = [with_flush_in_backup(result)] + [
+        replace(result, found=merging.merged(of_log, result.found), has_logs=True)
+        for of_log in ([finding for log in logs for finding in log], *chance.sample(logs, 2))
+    ]
+    for screen in map(screen_of, with_more):
+        for finding in _described(result):
+            assert f"[{finding.id}]" in screen, (finding.id, screen)
+            _require_steps(screen, finding)
+
+
+def logged(message: kinds.Message) -> bytes:
+    line = re.sub(r"\{[a-z]*\}", lambda field: LOG_VALUES[field[0]], message.text)
+    return f"failed: {line}\n    at Job.asJSON (/bullmq/ioredis/x.js:1:1)\n".encode()
+
+
+@cache
+def _findings_of_logs() -> list[tuple[Diagnosis, ...]]:
+    """Return the findings of a log of each known kind of error."""
+    messages = {message.kind.id: message for message in kinds.messages()}.values()
+    return [tuple(findings.judge("log", scan([logged(message)])).found) for message in messages]
+
+
+def with_flush_in_backup(result: Diagnoses) -> Diagnoses:
+    loss = Loss(
+        time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000, point="1:2", kind="flush",
+        queues=tuple(result.queues[:1]), jobs=18, is_certain=True, is_of_all_queues=True,
+        description="a flush deleted 18 jobs", advice=f"{RESTORE} --all-queues",
+    )  # fmt: skip
+    advice = Advice("backup", "redis://h:1")
+    status = Status(
+        summary=(), proof=None, faults=(), losses=[loss], notes=(), advice=advice, values={}
+    )
+    return archive.with_status(result, status)
