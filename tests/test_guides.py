@@ -31,10 +31,10 @@ def findings(svg: str) -> list[str]:
     """Return the words of the picture's failed checks, without what depends on the machine."""
     text = html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
     failed = " ".join(re.findall(r"(?ms)^fail\[.*?(?=^\s*$|\Z)", text))
-    return re.sub(r"\b\d+[kmg]b\b|[\d.]+[KM]i(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed).split()
+    return re.sub(r"\b\d+[kmg]b\b|[\d.]+\s+[KM]iB(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed).split()
 
 
 def test_the_picture_shows_what_verify_prints():
     shown = findings((ROOT / "docs/picture.svg").read_text())
-    assert "do:" in shown
+    assert "Fix:" in shown
     assert shown == findings(PICTURE["draw"]()), "run `make picture`"

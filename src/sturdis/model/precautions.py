@@ -11,6 +11,7 @@ from dataclasses import replace
 from sturdis.model import address
 from sturdis.model.commands import Commands
 from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.text.units import capitalized
 
 MAY_EMPTY = "(this may empty the server)"
 
@@ -61,6 +62,7 @@ def saving_first(do: str, commands: Commands) -> str:
     start, end = risky[0], risky[-1] + 1
     while end < len(lines) and lines[end].startswith(COMMAND_INDENT):
         end += 1  # the commands of the last risky step
+    lines[start] = capitalized(lines[start])  # it may have been the first step
     steps = (*lines[:start], SAVE, export, *lines[start:end], BRING_BACK, restore, *lines[end:])
     return "\n".join(steps)
 

@@ -251,7 +251,7 @@ def _of_warnings(warnings: Sequence[Problem]) -> str:
     current = [problem for problem in others if not problem.first.is_over]
     clauses = [problem.first.what for problem in current[:1]]
     if unsafe:
-        clauses.append("the server's settings can lose jobs")
+        clauses.append("the server's settings are unsafe")
     if not clauses:
         return f"there {'was 1 earlier problem' if len(others) == 1 else 'were earlier problems'}"
     rest = len(others) - len(current[:1])

@@ -7,11 +7,12 @@ from msgspec import structs
 
 from sturdis.health.doctor.diagnosis import LESS_LIKELY, POSSIBLE, Diagnosis
 from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.verify.checks.advice import steps as steps  # noqa: PLC0414  for all rules
 from sturdis.model import address, replies
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
-from sturdis.text.units import capitalized, counted, listed, printable
+from sturdis.text.units import counted, listed, printable
 
 SHOWN = 5
 """Maximum number of ids listed in a message."""
@@ -43,12 +44,6 @@ def since(activity: ServerActivity, age: float | None) -> float | None:
     """Return the time `age` seconds before the second sample, by the server's clock, if known."""
     now = replies.number(activity.after, "server_time_usec") / 1e6
     return round(now - max(0, age), 3) if now and age is not None else None
-
-
-def steps(*parts: str) -> str:
-    """Join the steps of a fix that are not empty. All but the first get a capital letter."""
-    first, *others = [part for part in parts if part] or [""]
-    return "\n".join((first, *map(capitalized, others)))
 
 
 def sentences(*parts: str) -> str:

@@ -1,0 +1,82 @@
+"""Crash loops and repeated unknown errors in logs."""
+
+import random
+from datetime import UTC, datetime
+
+import pytest
+
+from sturdis.health.doctor.logs import findings
+from sturdis.health.doctor.logs.confirm import ServerNow
+from sturdis.health.doctor.logs.scan import scan
+from sturdis.model.commands import PLAIN
+from tests.support.answers import screen_of
+
+pytestmark = pytest.mark.pure
+
+START = "* oO0OoO0OoO0Oo Redis is starting oO0OoO0OoO0Oo"
+SHUTDOWN = "* User requested shutdown..."
+NOW = 1_790_000_000
+
+
+def server_line(seconds, message, prefix=""):
+    return f"{prefix}1:M {datetime.fromtimestamp(seconds, UTC):%d %b %Y %H:%M:%S}.000 {message}\n"
+
+
+def judged(lines, server=None):
+    return findings.judge("log", scan(["".join(lines).encode()]), server)
+
+
+def ids(lines, server=None):
+    return [finding.id for finding in judged(lines, server).found]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
+    chance = random.Random(seed)  # noqa: S311
+    lines, time, last_crash, series = [server_line(NOW, START)], NOW, NOW, 0
+    for _restart in range(chance.randrange(8)):
+        time += chance.choice([5, 60, 900, 86_400])
+        if chance.random() < 0.25:
+            lines.append(server_line(time, SHUTDOWN))
+        else:
+            series = series + 1 if time - last_crash <= 3600 else 1
+            last_crash = time
+        lines.append(server_line(time, START))
+    assert ids(lines) == ["logs.server_restarts"] * (series >= 3)
+
+
+def test_starts_of_different_servers_are_no_loop():
+    assert ids(server_line(NOW, START, f"redis-{number}  | ") for number in range(6)) == []
+
+
+@pytest.mark.parametrize(("uptime", "is_over"), [(20, False), (7200, True)])
+def test_loop_is_over_once_the_server_stays_up(uptime, is_over):
+    local_time = NOW - uptime + 19_800
+    lines = [server_line(local_time - 30 * age, START) for age in range(5, -1, -1)]
+    result = judged(lines, ServerNow({"uptime_in_seconds": str(uptime)}, PLAIN, NOW))
+    assert [finding.is_over for finding in result.found] == [is_over]
+    assert [moment.at for moment in result.timeline] == [NOW - uptime - 120, NOW - uptime]
+
+
+@pytest.mark.parametrize(
+    ("line", "is_crash"),
+    [
+        ("Node.js v22.1.0", True),
+        ("worker-1  | Node.js v22.1.0", True),
+        ("worker-1 exited with code 137", True),
+        ("worker-1 exited with code 0", False),
+        ("redis-1 exited with code 1", False),
+        ("ffmpeg exited with code 1", False),
+        ("running on Node.js v22.1.0", False),
+    ],
+)
+def test_process_that_keeps_exiting(line, is_crash):
+    assert ids([f"{line}\n"] * 3) == ["logs.process_restarts"] * is_crash
+    assert ids([f"{line}\n"] * 2) == []
+
+
+@pytest.mark.parametrize("times", [1, 5])
+def test_unknown_error_of_the_server_is_quoted_if_it_repeats(times):
+    message = "Error condition on socket for SYNC: No route to host"
+    result = judged([server_line(NOW, f"# {message}")] * times)
+    assert (message in screen_of(result)) == (times > 1)

@@ -1,0 +1,225 @@
+"""Doctor's screen has its four properties on generated results."""
+
+import os
+import random
+import re
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from sturdis.health.doctor import problems, run, selection
+from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.diagnosis import (
+    OTHERWISE,
+    Concern,
+    Diagnoses,
+    Diagnosis,
+    QueueState,
+    ranked,
+)
+from sturdis.health.doctor.facts import Failures, QueueSamples, Standstill
+from sturdis.health.doctor.history import Event, History, Job
+from sturdis.health.doctor.judge.advice import likely, possible
+from sturdis.model.bullmq.coverage import Coverage
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.facts import Unseen
+from sturdis.model.report import Severity
+from sturdis.model.spec import Spec
+from tests.support import healthy_facts as healthy
+from tests.support.answers import (
+    GOOD_NEWS,
+    RESTORE,
+    require_properties,
+    screen_of,
+    with_flush_in_backup,
+)
+from tests.support.live_facts import CALM, IDLE, MAILS, WORKER, sight
+
+pytestmark = pytest.mark.pure
+
+NOW = 1_790_000_000
+INFO = {**healthy.INFO, "server_time_usec": f"{NOW}000000", "uptime_in_seconds": "864000"}
+SNAPSHOTS = Path(__file__).with_name("screens")
+
+
+def generated(seed):
+    chance = random.Random(seed)  # noqa: S311
+    queues = [Queue("bull", f"q{number}") for number in range(chance.choice([1, 3, 9, 40]))]
+    findings = []
+    for number, name in enumerate(chance.sample(sorted(CATALOG), chance.choice([0, 1, 4, 15]))):
+        why = chance.choice([possible(["first", "second"]), likely("first", ["hidden cause"])])
+        base = Diagnosis(
+            name, chance.choice([*Severity]), f"headline {number}", "", why, "",
+            is_over=chance.random() < 0.15, caused_by=chance.choice(["", *CATALOG]),
+        )  # fmt: skip
+        places = chance.sample(queues, chance.randint(1, len(queues))) if number % 3 else [None]
+        for queue in places:
+            log = "\n".join(f"line {line} of {number}" for line in range(chance.randint(1, 12)))
+            do = f"step {number}:\n  sturdis fix {number} {queue}\n{OTHERWISE}\nLater step {number}"
+            finding = replace(base, seen=f"{queue}: {log}", do=do)
+            findings.append(finding.about(queue) if queue else finding)
+    concerned = chance.sample(queues, chance.randrange(2))
+    return Diagnoses(
+        "redis://h:1",
+        ranked(findings),
+        [Unseen(f"gap {number}", ("clients.list",)) for number in range(chance.randrange(2))],
+        [f"{chance.choice(queues)}: note {number}" for number in range(chance.randrange(9))],
+        coverage=Coverage(),
+        queues=queues,
+        states=[QueueState(queue, workers=1) for queue in queues],
+        facts=[(str(chance.choice(queues)), f"fact {n}") for n in range(chance.randrange(9))],
+        concerns=[Concern(str(queue), "failures") for queue in concerned],
+        last_completion=chance.choice([None, 1, 5000]),
+        examined_at=NOW,
+    )
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_generated_results_have_the_properties(seed):
+    result = generated(seed)
+    require_properties(result)
+    assert "hidden cause" not in screen_of(result)
+    grouped = [
+        finding for problem in problems.grouped(result.found) for finding in problem.findings
+    ]
+    assert sorted(map(id, grouped)) == sorted(map(id, result.found))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_verbose_only_adds(seed):
+    result = generated(seed)
+    commands = re.findall(r"(?m)^ +(sturdis .*)", screen_of(result))
+    verbose = screen_of(result, verbose=True)
+    assert all(command in verbose for command in commands)
+    assert verbose.split("\n")[0] == screen_of(result).split("\n")[0]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_lost_jobs_and_their_restore_come_first(seed):
+    result = generated(seed)
+    flushed = Diagnosis("keys.flushed", Severity.SERIOUS, "a flush", "seen", "why", "deny it")
+    result = with_flush_in_backup(result.plus(flushed))
+    screen = screen_of(result)
+    assert screen.startswith("18 jobs were lost in a flush at 14:13:06 UTC, 14s ago")
+    assert re.search(r"(?m)^ +(sturdis .*)", screen)[1] == RESTORE
+    related = problems.grouped(result.found)[0].findings
+    assert any(finding.what == "a flush" for finding in related)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_selected_queue_keeps_the_findings_of_the_server(seed):
+    result = generated(seed)
+    selected = selection.only_queues(result, ["q0"])
+    assert list(selected.found) == [one for one in result.found if one.queue in ("", "q0")]
+    assert not re.search(r"\bq[1-9]", screen_of(selected))
+
+
+def judged(*queues, clients=(WORKER,), **info):
+    seen = sight(queues=queues, clients=clients, before=INFO | info, after=INFO | info)
+    result = run.judge_server(Spec(), seen)
+    require_properties(result)
+    return result
+
+
+def moving(waiting=(0, 0), *, failed=0, **more):
+    before, after = (
+        replace(CALM, counts={"waiting": jobs, "active": 1, "failed": failed}, next_jobs=(str(n),))
+        for n, jobs in enumerate(waiting)
+    )
+    more.setdefault("history", History([Event(1, "completed", "1")]))
+    return QueueSamples(before, replace(after, counter=after.counter + 50), seconds=2, **more)
+
+
+def runs(count):
+    return [Job(str(n), started=n + 1.1, finished=n + 1) for n in range(count)]
+
+
+HUNG = Job("6", started=90_000, lock=20)
+
+UNWELL = {
+    "a tenth fails": moving(failed=7, failures=Failures(7, 70, 1)),
+    "a third fails": moving(failed=24, failures=Failures(24, 72, 1)),
+    "a backlog grows": moving((450, 481), history=History(completed=runs(3))),
+    "a job hangs": moving(history=History(active=[HUNG], completed=runs(5))),
+    "the only job hangs": moving(history=History(active=[HUNG])),
+    "a job stalled": moving(history=History([Event(9, "stalled", "1")])),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("incident", UNWELL)
+def test_first_line_and_table_do_not_call_such_a_queue_healthy(incident):
+    screen = screen_of(judged(UNWELL[incident]))
+    assert re.search("1 of 1 queue (has a problem|needs attention)", screen.split("\n")[0])
+    assert not re.search(r"(?m)^mails +ok", screen)
+
+
+def test_healthy_queue_gets_plain_good_news():
+    assert screen_of(judged(moving())).split("\n")[0] == GOOD_NEWS[0]
+
+
+def test_first_line_says_that_jobs_run_and_settings_are_unsafe():
+    unsafe = Diagnosis("persistence.appendonly", Severity.SERIOUS, "it is off", "no", "why", "do")
+    first, *_others, last = screen_of(judged(moving()).plus(unsafe)).split("\n")
+    assert first == "Jobs are being processed, but the server's settings are unsafe"
+    assert last.endswith("no current problems found, 1 warning.")
+
+
+@pytest.mark.parametrize(
+    ("release", "starts", "advised"),
+    [
+        ("", 0, set()),
+        ("4.18.0", 0, set()),
+        ("5.58.9", 12, {"attemptsStarted"}),
+        ("5.59.0", 12, {"attemptsStarted", "maxStartedAttempts"}),
+    ],
+)
+def test_advice_names_only_options_of_the_version_in_use(release, starts, advised):
+    events = [Event(30 - number, "active", "7") for number in range(12)]
+    queue = moving((5, 5), history=History(events, waiting=[Job("7", starts=starts)]))
+    queue = replace(queue, after=replace(queue.after, release=release, has_settings=True))
+    (looping,) = (one for one in judged(queue).found if one.id == "jobs.looping")
+    assert set(re.findall("attemptsStarted|maxStartedAttempts", looping.do)) == advised
+
+
+def test_known_bug_is_listed_long_after_the_workers_stopped():
+    sample = replace(IDLE, release="6.3.0", has_settings=True)
+    history = History([Event(4000, "completed", "1")])
+    queue = QueueSamples(sample, sample, standstill=Standstill(3600), history=history)
+    screen = screen_of(judged(queue, clients=[]))
+    assert "bullmq#4585" in screen
+    assert "Likely cause" not in screen
+
+
+def scene():
+    """Return a server with a queue without workers, a failing one and a healthy one."""
+    reports = replace(IDLE, queue=Queue("bull", "reports"), counts={"waiting": 14}, events=28)
+    waiting = History(waiting=[Job("1", added=21)], read_ms=NOW * 1000)
+    stuck = QueueSamples(reports, reports, standstill=Standstill(21), history=waiting)
+    declined = [
+        Job(str(n), "charge", finished=n + 1, error="Stripe: card_declined") for n in range(9)
+    ]
+    history = History(failed=declined, completed=runs(3), read_ms=NOW * 1000)
+    failing = moving(failed=24, failures=Failures(24, 72, 1), history=history)
+    payments = {"queue": Queue("bull", "payments"), "events": 300}
+    failing = replace(
+        failing,
+        before=replace(failing.before, **payments),
+        after=replace(failing.after, **payments),
+    )
+    worker = replace(WORKER, name=payments["queue"].worker_names[0], age=3000)
+    return judged(stuck, failing, moving(), clients=(WORKER, worker))
+
+
+def after_a_flush():
+    seen = sight(clients=[WORKER], flushes={"flushall": 1}, before=INFO, after=INFO)
+    return with_flush_in_backup(replace(run.judge_server(Spec(), seen), queues=[MAILS]))
+
+
+@pytest.mark.parametrize(("name", "result"), [("queues", scene), ("flush", after_a_flush)])
+def test_screen_matches_its_snapshot(name, result):
+    """After an intended change, `UPDATE_SCREENS=1` rewrites the snapshots."""
+    snapshot, screen = SNAPSHOTS / f"{name}.txt", screen_of(result()) + "\n"
+    if os.environ.get("UPDATE_SCREENS"):
+        snapshot.write_text(screen)
+    assert screen == snapshot.read_text()
