@@ -29,14 +29,14 @@ from tests.support.watching import waiting
 
 COMMANDS = Commands(address="redis://app@jobs:6379/2", password_file="secret")
 TARGET = "redis://app@jobs:6379 --password-file secret"
-EXPORT = f"sturdis queues export {TARGET} --output saved-jobs.jsonl"
-RESTORE = f"sturdis queues restore {TARGET} saved-jobs.jsonl"
+EXPORT = f"  sturdis queues export {TARGET} --output saved-jobs.jsonl"
+RESTORE = f"  sturdis queues restore {TARGET} saved-jobs.jsonl"
 
 DISRUPTIVE = re.compile(
     r"\b(?:larger|paid|a|the|Premium) (?:plan|instance)\b(?!'s)|\b[Tt]ier\b|persistence (?!\.)"
     r"|(?<!not )(?<!If )\b(?:re)?start (?:the server|Dragonfly|it) (?:with|without)"
     r"|(?<![Nn]ot )restart the server|new container|start command|container's command"
-    r"|more memory|memory limit of|standby|add a replica|values of the chart|newer engine"
+    r"|more memory|memory limit of(?! the process)|standby|add a replica|values of the chart|newer engine"
     r"|(?:upgrade|update) the server|\brun (?:Redis|Valkey|redis|valkey) "
 )
 """Words for a change of plan or persistence, a restart, or a new server."""
@@ -109,7 +109,7 @@ def test_server_that_reloads_its_file_needs_no_precaution():
     facts = replace(
         healthy_facts.configured(bind=""), info=healthy_facts.INFO | {"aof_rewrites": "0"}
     )
-    assert healthy_facts.finding(facts, "access").do.endswith("then restart the server")
+    assert healthy_facts.finding(facts, "access").do.endswith("Then restart the server")
 
 
 @pytest.mark.pure
@@ -124,7 +124,7 @@ def test_advice_on_logs_marks_steps_that_may_empty_the_server():
 def test_advice_on_a_log_alone_does_not_guess_the_server():
     log = scan([b"ReplyError: OOM command not allowed when used memory > 'maxmemory'.\n"], None)
     (finding,) = findings.judge("app.log", log).found
-    assert "\nsturdis queues export --target ADDRESS --output saved-jobs.jsonl\n" in finding.do
+    assert "\n  sturdis queues export --target ADDRESS --output saved-jobs.jsonl\n" in finding.do
 
 
 @pytest.mark.pure
@@ -134,7 +134,8 @@ def test_advice_on_a_log_alone_does_not_guess_the_server():
 def test_restore_precedes_client_restarts_on_a_new_server(error):
     (finding,) = findings.judge("app.log", scan([f"ReplyError: {error}.\n".encode()], None)).found
     before, _line_end, rest = finding.do.partition("\n")
-    assert (before, "restart the" in rest) == (RESTORE_FIRST, True)
+    assert before == RESTORE_FIRST
+    assert re.search(r"(?i)\brestart (the producers|them)\b", rest)
 
 
 @pytest.mark.pure

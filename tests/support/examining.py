@@ -11,6 +11,7 @@ from bullmq import Queue
 
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.text.pasteable import advice_lines
 from tests.support.answers import require_properties
 from tests.support.faults import url_of
 from tests.support.servers import Server
@@ -43,10 +44,15 @@ def told(found: Diagnoses, name: str) -> Diagnosis:
     return next(one for one in found.found if one.id == name)
 
 
+def advised_commands(advice: str) -> list[str]:
+    """Return the lines of advice that are shown as commands to copy."""
+    return [line for line, is_command in advice_lines(advice) if is_command]
+
+
 def type_commands(advice: str, folder: Path) -> None:
-    """Run each command of some advice in a shell, and agree to what it asks."""
+    """Run each Sturdis command of some advice in a shell, and agree to what it asks."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    for command in re.findall(r"sturdis .*?(?= {4}|$)", advice, re.MULTILINE):
+    for command in (line for line in advised_commands(advice) if line.startswith("sturdis ")):
         asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
         typed = f"{command} --yes" if asks else command
         done = subprocess.run(

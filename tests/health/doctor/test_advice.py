@@ -16,6 +16,7 @@ from sturdis.access.redis.client import Link
 from sturdis.model.address import Address
 from tests import matrix
 from tests.support import faults
+from tests.support.examining import advised_commands
 from tests.support.faults import url_of
 from tests.support.running import running, sturdis, type_line
 from tests.support.servers import LOOPBACK, Server, answers, start_server, wait_until
@@ -29,20 +30,14 @@ ROUNDS = 4
 
 KEYS = 300
 
-COMMAND = re.compile(r"sturdis (?:cli|doctor|verify|copy) .*")
-"""A command in a line of advice, to the end of the line."""
-
-END = re.compile(r"    |; |, then |, or | && |, if ")
-"""What may follow a command in its line: an explanation, or the next command."""
+COMMAND = re.compile(r"sturdis (?:cli|doctor|verify|copy)\b")
 
 
 def commands_in(advice: str) -> Iterator[list[str]]:
-    """Yield the words of each command in a `do:`."""
-    for line in advice.splitlines():
-        for part in END.split(line):
-            if found := COMMAND.search(part):
-                with contextlib.suppress(ValueError):  # prose with an apostrophe
-                    yield shlex.split(found[0])[1:]
+    """Yield the words of each Sturdis command in a fix."""
+    for line in advised_commands(advice):
+        for command in filter(COMMAND.match, line.split(" && ")):
+            yield shlex.split(command)[1:]
 
 
 @dataclass(frozen=True)
@@ -238,12 +233,12 @@ def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
         loaded = judged(url_of(server), "persistence.loaded")
         assert loaded["verdict"] == "fail"
         found = judged(url_of(server), "settings.lasting")["do"]
-        (snapshot,) = (line for line in found.splitlines() if "bgsave" in line)
+        (snapshot,) = (line for line in advised_commands(found) if "bgsave" in line)
         type_line(snapshot)
         wait_until(
             lambda: server.info("persistence")["rdb_bgsave_in_progress"] == "0", "a snapshot"
         )
-        type_line(loaded["do"].splitlines()[0])  # suggests the same copy
+        type_line(advised_commands(loaded["do"])[0])  # suggests the same copy
         server.kill()
     (copy,) = tmp_path.glob("*.rdb.copy")
     copy.rename(tmp_path / "dump.rdb")
@@ -308,13 +303,13 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
             neighbour.call("SAVE")
             do = judged(url_of(server), "persistence.folder")["do"]
             switch_on = judged(url_of(server), "persistence.appendonly")["do"]
-            assert switch_on.startswith("persistence.folder comes first")
+            assert switch_on.startswith("give this server its own data directory first")
             type_everything(url_of(server))
             assert server.info("persistence")["aof_enabled"] == "0"
             neighbour.kill()
         with started(kind, shared, port) as neighbour:
             assert neighbour.call("GET", "its") == b"own"
-        (move,) = (line for line in do.splitlines() if "sturdis migrate" in line)
+        (move,) = (line for line in advised_commands(do) if "sturdis migrate" in line)
         with started(KINDS["append-only"], own, ports.free_port()) as new:
             type_line(move.replace("ADDRESS", f"{url_of(new)} --yes"))
             assert size(new) == size(server)
@@ -369,7 +364,7 @@ def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
         assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
         other.call("CONFIG", "SET", "appendonly", "yes")
         assert judged(url_of(server), "persistence.folder")["verdict"] == "pass"
-        assert "would replace" in judged(url_of(server), "persistence.appendonly")["do"]
+        assert "would overwrite" in judged(url_of(server), "persistence.appendonly")["do"]
         assert sturdis("doctor", url_of(server), "--append-only", "--yes").returncode != 0
         server.call("CONFIG", "SET", "appendonly", "yes")
         assert judged(url_of(server), "persistence.folder")["verdict"] == "fail"
@@ -403,7 +398,7 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
         server.call_all([("SET", f"cache:{key}", "x" * 1000, "EX", 9999) for key in range(5000)])
         assert server.info("stats")["evicted_keys"] != "0"
         told = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
-    assert "make room first" in told
+    assert "make room before you change the policy" in told
     assert "maxmemory-policy noeviction" not in told
 
 
@@ -439,9 +434,10 @@ def test_advice_for_up_loses_nothing(tmp_path):
 
 def test_parses_commands_from_advice():
     told = (
-        "sturdis cli --target redis://h config set save ''\n"
-        "sturdis cli client list    shows who; or sturdis doctor --heal\n"
-        "fix the disk, then sturdis verify redis://h; it's slow"
+        "turn off snapshots:\n  sturdis cli --target redis://h config set save ''\n"
+        "List the clients:\n  cp a b && sturdis cli client list\n"
+        "Or repair the file:\n  sturdis doctor --heal\n"
+        "Fix the disk, and check that it's fast:\n  sturdis verify redis://h"
     )
     assert list(commands_in(told)) == [
         ["cli", "--target", "redis://h", "config", "set", "save", ""],

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+import textwrap
 import time
 from functools import partial
 from pathlib import Path
@@ -17,9 +18,10 @@ from sturdis.access.local.survey import find_server
 from sturdis.access.redis.client import Link
 from sturdis.model.address import Address
 from sturdis.model.aof.forms import FolderServer
-from sturdis.text.pasteable import commands_last
+from sturdis.text.pasteable import advice_lines
 from tests import matrix
 from tests.support import start_corpus
+from tests.support.examining import advised_commands
 from tests.support.faults import persistence, url_of
 from tests.support.running import (
     Up,
@@ -43,8 +45,8 @@ PROGRAMS = ("sturdis cli", "sturdis doctor", "cp ", "mkdir ", "test ")
 
 
 def type_all(advice: str) -> list[str]:
-    """Type each line of advice that is a command, in a shell, as far as its explanation."""
-    lines = [line.strip().partition("    ")[0] for line in advice.splitlines()]
+    """Type each command of some advice in a shell."""
+    lines = [line.strip() for line in advised_commands(advice)]
     lines = [f"{line} --yes" if line.endswith("--append-only") else line for line in lines]
     typed = [line for line in lines if line.startswith(PROGRAMS)]
     for line in typed:
@@ -57,7 +59,8 @@ def fill(server: Server, name: str, count: int) -> None:
 
 
 def advice_of(answer: subprocess.CompletedProcess[str]) -> str:
-    return answer.stderr[answer.stderr.index("\n  Fix:") :]
+    """Return the fix of an error, without the indentation of the screen."""
+    return textwrap.dedent(answer.stderr[answer.stderr.index("\n  Fix:") + 1 :])
 
 
 def end(server: Server) -> None:
@@ -81,7 +84,7 @@ def test_advice_saves_in_memory_data_first(tmp_path):
         assert "It has 8 keys, while dump.rdb has 3" in told.stderr
         assert found["id"] == "persistence.appendonly"
         for other in (up.stderr, told.stderr):
-            assert all(line in other for line in commands_last(found["do"]).splitlines())
+            assert all(line in other for line, _is_command in advice_lines(found["do"]))
         assert type_all(found["do"])
         end(server)
     for settings in (AOF, ()):
@@ -239,7 +242,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
     with start_server(data) as server:
         checks = json.loads(sturdis("verify", url_of(server), "--json").stdout)["checks"]
         (seen,) = (one["seen"] for one in checks if one["id"] == "persistence.appendonly")
-        assert f"{data}/appendonlydir was not loaded" in seen
+        assert f"did not load {data}/appendonlydir" in seen
         (kept,) = switched_on(server)["kept"]
         assert not switched_on(server)["changed"], "the same again"
     (tmp_path / "restored").mkdir()
@@ -330,13 +333,13 @@ def test_keeps_snapshot_of_a_server_that_started_empty(tmp_path):
     with start_server(data) as server:
         fill(server, "old", 5)
         server.call("SAVE")
-    assert "would come up empty" in " ".join(sturdis("doctor", "--data", str(data)).stdout.split())
+    assert "would start empty" in " ".join(sturdis("doctor", "--data", str(data)).stdout.split())
     wait_until(lambda: time.time() > (data / "dump.rdb").stat().st_mtime + 1, "the next second")
     with start_server(data, *AOF) as server:
         fill(server, "new", 2)
         told = json.loads(sturdis("doctor", "--data", str(data), "--json").stdout)
     (finding,) = told["findings"]
-    keep, back = finding["do"].splitlines()
+    keep, back = advised_commands(finding["do"])
     (data / "server.log").unlink()
     with running("--data", str(data), "--server", "embedded") as up:
         assert "started without loading the data in dump.rdb" in up.ready["note"]

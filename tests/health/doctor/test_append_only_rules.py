@@ -52,9 +52,9 @@ def test_plan_lists_backups_and_unknowns():
     snapshot = OldSnapshot("/data/dump.rdb", "/data/dump.rdb.copy", 5)
     seen = replace(SEEN, old=OldFile(PLACE, 0), snapshot=snapshot)
     kept = str(switch_on_plan(seen, COMMANDS))
-    assert "1. copy /data/appendonlydir (0 B)" in kept
-    assert "2. keep /data/dump.rdb as /data/dump.rdb.copy" in kept
-    assert "3. BGSAVE" in kept
+    assert "1. Make a copy of /data/appendonlydir (0 B)" in kept
+    assert "2. Keep a copy of /data/dump.rdb as /data/dump.rdb.copy" in kept
+    assert "3. Save a snapshot with BGSAVE" in kept
     assert "BGSAVE" not in str(switch_on_plan(replace(seen, keys=4), COMMANDS))
     hidden = str(switch_on_plan(replace(SEEN, neighbours=NotVisible("of root")), COMMANDS))
     assert "of root" in hidden

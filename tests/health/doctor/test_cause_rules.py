@@ -94,7 +94,7 @@ def test_worker_running_stall_checks_is_not_disconnected(checked, is_silent):
 def test_workers_without_any_producer_are_a_note(writers, added, count):
     samples = queue(EMPTY, history=History([Event(added, "added", "5")]))
     seen = sight(queues=samples, clients=[WORKER, *[SCRIPTS] * writers])
-    assert (ids(seen), sum("no producer" in note for note in notes(seen))) == ([], count)
+    assert (ids(seen), sum("no separate producer" in note for note in notes(seen))) == ([], count)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_names_the_only_failing_worker():
     good, bad = ([Job(f"{by}{n}", finished=9, worker=by) for n in range(9)] for by in "ab")
     history = History(completed=good, failed=bad[:3])
     samples = queue(replace(CALM, counter=900), history=history)
-    assert "the worker b failed 3" in " ".join(notes(sight(queues=samples, clients=[WORKER])))
+    assert "worker b failed 3" in " ".join(notes(sight(queues=samples, clients=[WORKER])))
 
 
 def with_problem(kind, release, history=None, **more):
@@ -140,12 +140,12 @@ FAILS_PARENT = History(failed=[Job("2", options=frozenset({"fpof"}))])
 def test_a_defect_is_named_if_release_and_symptom_fit(kind, release, history, reference):
     found = with_problem(kind, release, history)
     assert reference in found.why
-    assert ("has a defect" in found.why) == ("upgrade BullMQ to" in found.do) == bool(reference)
+    assert ("Known bug" in found.why) == ("Upgrade BullMQ to" in found.do) == bool(reference)
 
 
 def test_bull_defect_is_not_blamed_without_a_known_release():
     found = with_problem(Kind.SCHEDULER_STRAY, "", has_settings=False)
-    assert not re.search(r"defect|upgrade|\d\.\d+\.\d", found.why + found.do)
+    assert not re.search(r"(?i)bug|upgrade|\d\.\d+\.\d", found.why + found.do)
 
 
 @pytest.mark.parametrize("defect", releases.OF_BULLMQ, ids=lambda one: one.reference)
@@ -187,7 +187,7 @@ def test_commands_delayed_by_a_busy_host_are_not_load():
 def test_high_job_volume_is_a_note_on_its_queue():
     seen = loaded(0.6, incr=(900, 900), lrem=(900, 900), rpoplpush=(900, 900))
     assert ids(seen) == []
-    assert "100% of the new jobs went to bull:mails" in notes(seen)[0]
+    assert "100% of the new jobs were added to bull:mails" in notes(seen)[0]
 
 
 def test_reports_polling_that_finds_no_job():
@@ -198,7 +198,7 @@ def test_reports_polling_that_finds_no_job():
 def test_idle_workers_with_a_tiny_drain_delay_are_a_note():
     seen = loaded(0.01, bzpopmin=(20, 90), evalsha=(20, 900), zrangebyscore=(200, 90))
     assert ids(seen) == []
-    assert "10,400,000 commands a day: those of bull:mails ask 10 times" in notes(seen)[0]
+    assert "10,400,000 commands per day. The workers of bull:mails poll 10 times" in notes(seen)[0]
 
 
 def test_memory_advice_includes_prevention():
@@ -209,7 +209,7 @@ def test_memory_advice_includes_prevention():
 
 def test_after_a_flush_the_schedulers_have_to_be_added_again():
     found = only(sight(flushes={"flushdb": 1}, queues=queue(CALM), clients=[client(NAME)]))
-    assert "upsertJobScheduler" in found.do
+    assert "Restart the application that adds your job schedulers" in found.do
 
 
 def test_bull_producer_needs_only_one_connection():
@@ -224,7 +224,7 @@ def test_bull_producer_needs_only_one_connection():
 def test_a_server_without_jobs_may_have_refused_them(errors, is_named):
     info = risen(**errors)["after"]
     (note,) = notes(sight(clients=[WORKER], before=info, after=info))
-    assert ("it has refused writes" in note) == is_named
+    assert ("the server has refused writes" in note) == is_named
 
 
 @pytest.mark.parametrize(

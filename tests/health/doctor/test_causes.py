@@ -12,7 +12,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import parts, text
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, examined, ids, told, type_commands
+from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
@@ -91,7 +91,7 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
     app.do("add", server)
     wait_until(lambda: all(int(one["idle"]) > 12 for one in readers(server, "proxied")), "silence")
     found = about_workers(server)["proxied"]
-    assert "Likeliest cause: a NAT" in found.why
+    assert "Possible causes:\n- a NAT" in found.why
     assert "socketTimeout" in found.do
     assert found.since is not None
     app.do("notice-drops")
@@ -155,7 +155,7 @@ def test_schedulers_run_again_after_a_flush(app, server, tmp_path):
     found = told(examined(server), "keys.flushed")
     before = runs()
     assert server.call("EXISTS", "bull:cron:repeat") == 0
-    assert "restart the application that calls upsertJobScheduler()" in found.do
+    assert "Restart the application that adds your job schedulers" in found.do
     app.do("schedule", server)
     type_commands(found.do, tmp_path)
     wait_until(lambda: runs() > before + 3, "further runs")
@@ -169,7 +169,7 @@ def test_freed_memory_does_not_fill_again(app, server, tmp_path):
     server.call("CONFIG", "SET", "maxmemory", int(server.info("memory")["used_memory"]) * 9 // 10)
     advice = told(examined(server), "memory.used").do
     (kept,) = re.findall(r"removeOnComplete: \{count: (\d+)\}", advice)
-    type_commands(advice.partition("    ")[0] + " --yes", tmp_path)
+    type_commands(f"{advised_commands(advice)[0]} --yes", tmp_path)
     app.do("large", server, int(kept))
     app.await_all_jobs("large")
     assert app.do("ledger")["large"]["added"] == 400

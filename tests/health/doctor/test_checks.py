@@ -50,7 +50,7 @@ ILL = [
         replace(healthy.HEALTHY, sample=KeySample(100, 100, 9, 70_000_000, ("cache:1",))),
         "keys.expiry",
         Severity.MINOR,
-        "an expiry on cached keys (SET … EX)",
+        "a TTL on cached keys (SET … EX)",
     ),
 ]
 

@@ -10,6 +10,7 @@ from sturdis.drill.local.shim import SwitchWord
 from sturdis.health.doctor import run
 from tests import matrix
 from tests.drill.rigs import faulty
+from tests.support.examining import advised_commands
 from tests.support.servers import wait_until
 
 pytestmark = pytest.mark.tier("compiler")
@@ -46,8 +47,8 @@ def test_reports_unsynced_writes_until_the_advice_is_followed(tmp_path, server):
             shim.set_clock(0.0)
             (told,) = unsynced(str(address))
             with Link(address) as link:
-                for line in told.splitlines():
-                    words = line.partition("    ")[0].split()
+                for command in advised_commands(told):
+                    words = command.split()
                     link.call(*words[words.index(str(address)) + 1 :])
             assert not unsynced(str(address))
         finally:

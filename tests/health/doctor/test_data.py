@@ -9,6 +9,7 @@ from sturdis.access.local import binaries
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnoses
 from tests.support import start_corpus
+from tests.support.examining import advised_commands
 from tests.support.rewrites import AOF, rewrite
 from tests.support.running import SERVERS, error_code, sturdis
 from tests.support.servers import start_server
@@ -44,7 +45,7 @@ def rewritten(folder: Path, server: str) -> Path:
 def test_detects_flipped_base_bit_and_up_suggests_repair(server, tmp_path):
     data = rewritten(tmp_path / "data", server)
     whole = doctor(data)
-    assert (whole.exit_status, whole.notes[0]) == (0, "the base is whole by its checksum")
+    assert (whole.exit_status, whole.notes[0]) == (0, "the base file's checksum is correct")
     (base,) = (data / "appendonlydir").glob("*.base.rdb")
     flip(base, base.stat().st_size // 2)
     (found,) = doctor(data).found
@@ -70,7 +71,7 @@ def test_other_data_format_is_not_damage_by_itself(name, content, tmp_path):
     assert found.notes[-1].startswith(f"{name} is a")
     (tmp_path / name).write_bytes(content.replace(b"\x01k", b"\x07k").replace(b"*3", b"*x"))
     (damaged,) = doctor(tmp_path).found
-    assert damaged.do.startswith("mkdir "), "repair takes it in the other form"
+    assert advised_commands(damaged.do)[0].startswith("mkdir "), "repair takes it in the other form"
 
 
 def test_empty_folder_is_not_called_healthy(tmp_path):
@@ -81,7 +82,7 @@ def test_empty_folder_is_not_called_healthy(tmp_path):
         (data / "appendonlydir", f"sturdis doctor --data {data}"),
         (tmp_path / "other", "aof/appendonly.aof.manifest"),
         (tmp_path / "empty", "found nothing"),
-        (Path("/etc"), "holds no data of Redis or Valkey"),
+        (Path("/etc"), "contains no Redis or Valkey data"),
     ):
         found = doctor(folder)
         assert (found.exit_status, found.found) == (3, ())

@@ -24,7 +24,7 @@ from sturdis.model.address import Address
 from sturdis.model.aof.forms import FolderServer
 from tests import matrix
 from tests.support import faults
-from tests.support.examining import SETTINGS, add, examined, ids, told
+from tests.support.examining import SETTINGS, add, advised_commands, examined, ids, told
 from tests.support.faults import url_of
 from tests.support.loads import NODE, PYTHON, QUEUES, drain, load, wait_for_events
 from tests.support.running import error_code, running, sturdis
@@ -86,8 +86,8 @@ def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language
             os.kill(workers.pid, signal.SIGCONT)
         assert ids(found) == {"workers.idle"}
         stuck = told(found, "workers.idle")
-        assert "bull:one: 5 jobs are waiting; the next one was added" in stuck.seen
-        assert "connections of its workers: " in stuck.seen
+        assert "bull:one: 5 jobs are waiting, and the next in line was added" in stuck.seen
+        assert re.search(r"\d+ worker connections?: ", stuck.seen)
 
 
 @pytest.mark.tier("node")
@@ -104,21 +104,20 @@ def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
         found = examined(server)
     assert {"errors.rising", "memory.used"} <= ids(found)
     full, rising = told(found, "memory.used"), told(found, "errors.rising")
-    assert "OOM errors within" in rising.seen
-    held = re.search(r"completed jobs in bull:one: (\d+) take ([\d.]+) MiB", full.seen)
+    assert "OOM errors in" in rising.seen
+    held = re.search(r"completed jobs in bull:one \((\d+)\): ([\d.]+) MiB", full.seen)
     assert held is not None
     assert float(held[2]) * 2**20 > int(held[1]) * 30_000, "the jobs' data is measured"
     assert "waiting" not in full.do
     assert found.found[0].id == "memory.used"
-    assert not any("start its workers" in one.do for one in found.found)
-    (free, *_more) = full.do.splitlines()
-    words = free.split("    ")[0].split()[1:]
+    assert not any(re.search(r"(?i)\bstart (the|a) worker", one.do) for one in found.found)
+    words = advised_commands(full.do)[0].split()[1:]
     asked = sturdis(*words)
     assert (asked.returncode, "usage.not_agreed" in asked.stderr) == (2, True)
     completed = completed_jobs(server)
     environ = {**os.environ, "REDIS_URL": "redis://127.0.0.1:1"}
     answer = sturdis(*words, "--yes", env=environ)
-    assert answer.stdout.startswith("deleted "), answer
+    assert answer.stdout.startswith("Deleted "), answer
     assert completed_jobs(server) < completed
     assert server.call("LLEN", "bull:one:wait") == 20
     assert isinstance(server.call("SET", "there is", "room"), bytes)
@@ -199,7 +198,7 @@ def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
         found = examined(up.url)
         assert ids(found) == {"aof.damaged"}
         assert f"{path} is damaged after byte " in told(found, "aof.damaged").seen
-        assert told(found, "aof.damaged").do.startswith("sturdis cli redis://")
+        assert advised_commands(told(found, "aof.damaged").do)[0].startswith("sturdis cli redis://")
         up.cli("bgrewriteaof")
         wait_until(lambda: not path.exists(), "the rewrite")
         assert ids(examined(up.url)) == set()
@@ -235,7 +234,7 @@ def test_checks_stopped_folder_for_startup_problems(tmp_path):
     answer = sturdis("doctor", "--data", str(data), "--json")
     first = json.loads(answer.stdout)["findings"][0]
     assert (answer.returncode, first["id"], first["severity"]) == (1, "aof.damaged", "critical")
-    assert first["do"].startswith(f"sturdis repair {data} --dry-run")
+    assert advised_commands(first["do"]) == [f"sturdis repair {data} --dry-run"]
     path.unlink()
     assert "aof.damaged" in found()
 

@@ -129,7 +129,7 @@ def test_oom_kill_is_reported_for_an_hour():
 
     told = only(sight("2026-11-25T11:30:00Z"))
     assert told.id == "memory.killed"
-    assert "memory limit 1Gi; maxmemory 644245094 B" in told.seen
+    assert "memory limit is 1Gi, and maxmemory is 614.4 MiB" in told.seen
     assert ids(sight("2026-11-25T10:30:00Z")) == []
 
 
@@ -146,7 +146,7 @@ def killing(kind: str, moment: str = "2026-11-25T11:59:00Z", count: int = 2) -> 
 
 def test_kills_by_a_liveness_probe_are_counted():
     told = only(with_scene(events=[killing("liveness")]))
-    assert (told.id, told.seen[:7]) == ("probe.liveness", "2 times")
+    assert (told.id, told.seen[:14]) == ("probe.liveness", "killed 2 times")
     assert ids(with_scene(events=[killing("liveness", "2026-11-25T10:00:00Z")])) == []
 
 

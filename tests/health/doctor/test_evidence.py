@@ -53,7 +53,7 @@ def test_missing_user_is_not_called_a_wrong_password(server):
         with pytest.raises(AccessError), Link(address) as link:
             link.call("PING")
     finding = told(examined(server), "clients.denied")
-    assert "does not have their user" in finding.what
+    assert "the user does not exist" in finding.what
     assert "password" not in finding.do
 
 

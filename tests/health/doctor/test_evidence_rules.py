@@ -3,7 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from sturdis.cli.shared.findings import report
+from sturdis.cli.doctor import diagnoses
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN, Diagnoses
 from sturdis.health.doctor.facts import Denial, Load, QueueSample, QueueSamples, SlowCommand
 from sturdis.health.doctor.history import Event, History, Job, Limits
 from sturdis.health.doctor.judge.outcomes import STALLED
@@ -32,7 +33,7 @@ SILENT = replace(WORKER, flags="N", idle=35)
     ("worker", "options"),
     [
         (replace(SILENT, library="ioredis(bullmq)"), ["socketTimeout"]),
-        (replace(SILENT, library=""), ["socketTimeout", "if they use ioredis"]),
+        (replace(SILENT, library=""), ["socketTimeout", "If you use ioredis"]),
         (replace(SILENT, library="redis-py"), ["socket_timeout"]),
         (replace(SILENT, library="", name="bull:mails"), ["socket_timeout"]),
         (replace(SILENT, library="node-redis"), []),
@@ -42,11 +43,11 @@ SILENT = replace(WORKER, flags="N", idle=35)
 )
 def test_advice_names_only_options_of_the_workers_client(worker, options):
     advice = only(sight(queues=queue(IDLE, history=History()), clients=[worker])).do
-    before_code, _break, code = advice.partition("\n")
-    candidates = ("socketTimeout", "socket_timeout", "if they use ioredis")
+    _check, restart, code = advice.split("\n", 2)
+    candidates = ("socketTimeout", "socket_timeout", "If you use ioredis")
     assert [option for option in candidates if option in code] == options
-    assert before_code.startswith("restart the workers")
-    assert "socket" not in before_code
+    assert restart.startswith("Restart the workers")
+    assert "socket" not in restart
 
 
 @pytest.mark.parametrize("name", ["jobs", "mails"])
@@ -74,7 +75,7 @@ def limited(added, **activity):
 
 def test_limited_backlog_grows_only_if_jobs_arrive():
     assert ids(limited(0)) == []
-    assert "no job was added" in notes(limited(0))[0]
+    assert "No job was added" in notes(limited(0))[0]
     assert "Jobs arrive faster" in only(limited(50)).why
 
 
@@ -119,8 +120,9 @@ def test_evictions_under_an_earlier_policy_rank_below_a_pause():
 
 
 def test_command_in_a_note_keeps_its_own_line():
-    printed = report("server", "no problems", ["note: jobs failed\nsturdis queues retry mails"], [])
-    assert printed.splitlines()[-1] == "  sturdis queues retry mails"
+    result = Diagnoses("server", (), (), notes=["jobs failed\n  sturdis queues retry mails"])
+    printed = diagnoses.text(result, verbose=False)
+    assert "sturdis queues retry mails" in map(str.strip, printed.splitlines())
 
 
 def refused_login(age):
@@ -134,7 +136,8 @@ def test_refused_logins_are_history_once_they_stop(age, is_present):
 
 def test_missing_workers_are_explained_by_refused_logins():
     _denied, missing = found(sight(queues=queue(IDLE), denials=refused_login(5)))
-    assert missing.do.startswith("do as clients.denied says")
+    assert missing.caused_by == "clients.denied"
+    assert missing.do.startswith("fix the credentials or permissions of the refused clients")
 
 
 @pytest.mark.slow
@@ -149,11 +152,11 @@ def test_many_empty_queues_are_healthy_while_they_have_workers():
 def test_outcomes_are_unknown_beside_old_failed_jobs_and_a_high_counter():
     sample = replace(BULL, counts={"active": 1, "failed": 1}, counter=5_000_000)
     samples = queue(sample, history=History(active=[Job("6", drops_failure=True)]))
-    assert any("ended is unknown" in note for note in notes(sight(queues=samples)))
+    assert any(OUTCOMES_UNKNOWN in note for note in notes(sight(queues=samples)))
 
 
 @pytest.mark.parametrize("workers", [[], [WORKER]])
 def test_active_jobs_without_a_worker_get_a_note(workers):
     samples = queue(replace(BULL, counts={"active": 1}, active=frozenset({"6"})))
     text = " ".join(notes(sight(queues=samples, clients=workers)))
-    assert ("no worker of this queue was seen" in text) == (not workers)
+    assert ("no worker was found for this queue" in text) == (not workers)

@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from sturdis.health.doctor import twins
+from sturdis.health.doctor.diagnosis import OUTCOMES_UNKNOWN
 from sturdis.health.doctor.twins import Add
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, examined, ids, told, type_commands
+from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
 from tests.support.faults import url_of
 from tests.support.running import sturdis
 from tests.support.servers import start_server
@@ -76,8 +77,9 @@ def test_each_printed_retry_takes_exactly_its_group(app, server, tmp_path):
     groups = json.loads(sturdis(*show, "--json", cwd=tmp_path).stdout)["failures"]
     assert [group["jobs"] for group in groups] == [7, 6, 5, 4, 3, 2, 1]
     advice = told(examined(server), "jobs.failing").do
-    assert "not shown: 21 jobs with 6 other errors" in advice
-    assert groups[0]["retry"].replace(" mails ", " bull:mails ") in advice.splitlines()
+    assert "Not shown: 10 jobs with 4 other errors" in advice
+    retries = [group["retry"].replace(" mails ", " bull:mails ") for group in groups]
+    assert advised_commands(advice)[:3] == retries[:3]
     first = 1
     for group in groups:
         before = failed_ids(server)
@@ -94,7 +96,7 @@ def test_an_outage_is_noted_until_its_jobs_are_retried(app, server, tmp_path):
     run(app, [job() for _ in range(300)])
     diagnoses = examined(server)
     assert ids(diagnoses) <= {"bullmq.release"}
-    assert not any("twice" in note or "unknown" in note for note in diagnoses.notes)
+    assert not any("duplicate" in note or OUTCOMES_UNKNOWN in note for note in diagnoses.notes)
     note = note_with(diagnoses, "database is down")
     assert "30 jobs (row, file)" in note
     app.kill()
@@ -109,7 +111,7 @@ def test_removed_failures_are_read_from_old_events(app, server):
     run(app, [job(**REMOVED) for _ in range(400)])
     note = note_with(examined(server), "no row")
     assert "20 jobs (send)" in note
-    assert "not kept" in note
+    assert "were removed" in note
     assert "queues retry" not in note
 
 
@@ -118,8 +120,8 @@ def test_removed_failures_are_read_from_old_events(app, server):
 def test_removed_bull_failures_are_observed_or_unknown(app, server):
     run(app, [job("no record", **REMOVED) for _ in range(20)])
     result = examined(server)
-    assert "0 completed and 0 failed" in note_with(result, "ended is unknown")
-    assert replace(result, found=(), unseen=()).counts.endswith("not everything was visible")
+    assert "0 jobs completed and 0 failed" in note_with(result, OUTCOMES_UNKNOWN)
+    assert replace(result, found=(), unseen=()).counts.endswith("not everything was checked")
     run(app, [job("no record", **REMOVED) | {"every": 50}])
     finding = told(examined(server), "jobs.failing")
     assert "no record" in finding.seen
@@ -131,7 +133,7 @@ def test_removed_bull_failures_are_observed_or_unknown(app, server):
 def test_a_batch_that_is_added_twice_gets_a_note(app, server):
     jobs = [job() for _ in range(30)]
     run(app, jobs + jobs)
-    assert "30 of 60 recent jobs" in note_with(examined(server), "added twice")
+    assert "30 of the last 60 jobs" in note_with(examined(server), "possible duplicate jobs")
 
 
 @pytest.mark.parametrize(

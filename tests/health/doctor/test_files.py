@@ -21,6 +21,7 @@ from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
 from tests.support import sights
+from tests.support.examining import advised_commands
 
 pytestmark = pytest.mark.pure
 
@@ -35,10 +36,11 @@ def test_damage_needs_a_rewrite_if_running_and_repair_if_stopped():
     seen = RunningServer("x", FACTS, NOT_SAMPLED, files)
     (live,) = run.judge_server(Spec(), seen).found
     assert (live.id, live.severity) == ("aof.damaged", Severity.SERIOUS)
-    assert live.do.startswith("sturdis cli bgrewriteaof    at once")
+    assert live.do.startswith("rewrite the append-only file from memory now, before any restart")
+    assert advised_commands(live.do)[0] == "sturdis cli bgrewriteaof"
     told = run.judge_files("/my data", DataFiles("/my data", is_live=False, problems=[CORRUPT]))
     assert told.found[0].severity is Severity.CRITICAL
-    assert told.found[0].do.startswith("sturdis repair '/my data' --dry-run")
+    assert advised_commands(told.found[0].do) == ["sturdis repair '/my data' --dry-run"]
     assert told.exit_status == 1
 
 
@@ -50,7 +52,7 @@ def test_harmless_oddities_are_minor_and_unread_files_are_noted():
     assert [(one.id, one.severity) for one in told.found] == [
         ("aof.torn", Severity.MINOR), ("aof.stale", Severity.MINOR),
     ]  # fmt: skip
-    assert told.unseen[0].reason.startswith("there was no time to read 7 bytes of /d")
+    assert told.unseen[0].reason.startswith("the time limit was reached with 7 bytes of /d")
     assert run.judge_files("/d", ELSEWHERE).exit_status == 3
     assert run.judge_files("/d", DataFiles("/d", is_live=False)).exit_status == 0
 
@@ -160,9 +162,8 @@ def test_no_short_write_finding_for_read_rewritten_or_intact_files(info, files, 
 def test_advises_rewrite_before_restart_after_a_full_disk(files):
     (by_log,) = cut({}, files, f"{SHORT}\n{SOLVED}")
     assert (by_log.severity, SOLVED in by_log.seen) == (Severity.SERIOUS, True)
-    assert by_log.do == (
-        "sturdis cli bgrewriteaof    at once, before any restart; or sturdis doctor --heal"
-    )
+    assert by_log.do.startswith("rewrite the append-only file now, before any restart")
+    assert advised_commands(by_log.do) == ["sturdis cli bgrewriteaof", "sturdis doctor --heal"]
     (by_count,) = cut(REFUSED, files, "")
     assert "do not restart" in by_count.what
     assert "count=3" in by_count.seen
@@ -187,4 +188,4 @@ def test_advises_rewrite_before_restart_after_a_failed_write():
     (told,) = run.judge_server(Spec(), RunningServer("x", facts, NOT_SAMPLED, ELSEWHERE)).found
     assert told.id == "persistence.write"
     assert told.do.startswith("do not restart")
-    assert told.do.endswith("even if writes work again, sturdis doctor --heal")
+    assert told.do.endswith("even if writes work again:\n  sturdis doctor --heal")

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from sturdis.cli.shared import findings
-from sturdis.cli.shared.findings import Entry
+from sturdis.former import findings
+from sturdis.former.findings import Entry
 from sturdis.model.commands import Commands
 from sturdis.model.facts import OldSnapshot
 from sturdis.text.pasteable import wrapped
@@ -43,7 +43,7 @@ def test_commands_that_need_each_other_stay_on_one_line():
         assert command in wrapped(f"{command}    just before the next restart", 40)[0]
 
 
-def test_a_report_ends_with_its_worst_problem_in_80_columns():
+def test_the_released_report_function_ends_with_its_worst_problem_in_80_columns():
     long = "Without it a crash loses every job since the last snapshot, or all of them. " * 2
     passed = Entry("pass", "ping", "PING is answered with PONG", "PONG after 1.0ms")
     worst = Entry(

@@ -13,6 +13,7 @@ from sturdis.health.doctor import run
 from sturdis.health.doctor.judge import server as doctor_server
 from sturdis.health.doctor.judge.server import LoggedWriteFailures
 from tests.drill.rigs import faulty, figure
+from tests.support.examining import advised_commands
 from tests.support.running import SERVERS
 from tests.support.servers import wait_until
 
@@ -44,7 +45,7 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
 
         with pytest.raises(TargetError, match="still cannot write") as full:
             run.heal(url, agree=lambda _plan: pytest.fail("it is not asked"))
-        assert full.value.why.startswith("nothing was changed")
+        assert "Nothing was changed" in full.value.why
         assert rig.info()["aof_rewrites"] == "1"
 
         filler.unlink()
@@ -55,7 +56,8 @@ def test_full_disk_damage_is_found_and_fixed_before_restart(tmp_path, server):
         damaged = run.doctor(url).found[0]
         assert damaged.id == "aof.damaged"
         assert f"{rig.increment()} is damaged after byte" in damaged.seen
-        assert "bgrewriteaof    at once, before any restart" in damaged.do
+        assert "now, before any restart" in damaged.do
+        assert advised_commands(damaged.do)[0].endswith(" bgrewriteaof")
 
         healed = run.heal(url, agree=lambda _plan: None)
         assert healed.steps == ("rewrote the append-only file",)

@@ -108,7 +108,7 @@ def test_failing_disk_is_reported_and_aof_stays_on(tmp_path, server):
 def test_changes_nothing_unless_requested(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes") as server:
         healthy = sturdis("doctor", "--heal", url_of(server))
-        assert (healthy.returncode, "nothing to heal" in healthy.stdout) == (0, True)
+        assert (healthy.returncode, "Nothing to repair" in healthy.stdout) == (0, True)
         os.truncate(tmp_path / "data/server.log", 0)
         server.call("CONFIG", "SET", "min-replicas-to-write", "1")
         other = sturdis("doctor", "--heal", "--yes", url_of(server))
@@ -132,7 +132,7 @@ def test_plan_requires_confirmation(tmp_path):
         assert answer.stderr.endswith(f":\n    sturdis doctor {url} --heal --yes\n")
         assert sick.misconf()
         healed = sturdis("doctor", "--heal", "--yes", url)
-        assert (healed.returncode, healed.stdout[:6]) == (0, "healed"), healed.stderr
+        assert (healed.returncode, healed.stdout[:8]) == (0, "Repaired"), healed.stderr
 
 
 def code_in(told: str) -> str:

@@ -18,7 +18,7 @@ from sturdis.model.render import pod_scripts, redis_conf
 from sturdis.model.replies import texts
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.examining import SETTINGS, examined, type_commands
+from tests.support.examining import SETTINGS, advised_commands, examined, type_commands
 from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
@@ -113,16 +113,19 @@ def test_a_deduplication_key_that_the_release_replaces_is_no_problem(scene):
 
 @pytest.mark.slow
 def test_only_the_misspelled_option_is_pointed_out(scene):
-    assert [note for note in scene.found.notes if "has the option" in note] == [
-        "bull:only-producer: job 1 has the option backOff, which has no effect, unlike backoff"
+    assert [note for note in scene.found.notes if "unknown option" in note] == [
+        (
+            "bull:only-producer: job 1 has an unknown option, backOff, which is ignored. You may "
+            "have meant backoff"
+        )
     ]
 
 
 @pytest.mark.slow
 def test_failures_that_are_not_retried_are_notes(scene):
     told = " ".join(note for note in scene.found.notes if note.startswith("bull:swallowing"))
-    assert "job 3 has failed without a retry" in told
-    assert "1 of the last 2 completed jobs returned what looks like an error (2)" in told
+    assert "job 3 failed and was not retried" in told
+    assert "1 of the last 2 completed jobs returned a value that looks like an error (2)" in told
     assert about(scene.found, "swallowing") == []
 
 
@@ -141,7 +144,7 @@ def test_after_the_advice_each_job_completes_once(scene, queue, tmp_path):
     (told,) = about(scene.found, queue)
     if queue not in TYPED_FIRST:
         scene.tell(queue)
-    type_commands(told.do.splitlines()[0] if told.id in CHOICES else told.do, tmp_path)
+    type_commands(advised_commands(told.do)[0] if told.id in CHOICES else told.do, tmp_path)
     if queue in TYPED_FIRST:
         scene.tell(queue)
     await_each_job_once(scene, queue)

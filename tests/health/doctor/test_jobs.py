@@ -8,7 +8,15 @@ import pytest
 
 from sturdis.model.replies import texts
 from sturdis.model.report import Severity
-from tests.support.examining import SETTINGS, add, examined, ids, told, type_commands
+from tests.support.examining import (
+    SETTINGS,
+    add,
+    advised_commands,
+    examined,
+    ids,
+    told,
+    type_commands,
+)
 from tests.support.faults import url_of
 from tests.support.servers import Server, start_server
 
@@ -40,7 +48,7 @@ def test_finds_and_fixes_jobs_of_a_rolled_back_queue(server, tmp_path):
         "bullmq.formats", "jobs.stalled", "queue.paused",
     }  # fmt: skip
     assert told(found, "ids.behind").severity is Severity.CRITICAL
-    type_commands(told(found, "jobs.orphaned").do.splitlines()[0], tmp_path)
+    type_commands(advised_commands(told(found, "jobs.orphaned").do)[0], tmp_path)
     for _time in range(2):  # as people do who are not sure that it worked
         type_commands(told(found, "jobs.twice").do, tmp_path)
     waiting = texts(server.call("LRANGE", "bull:mails:wait", 0, -1))

@@ -13,6 +13,7 @@ from sturdis.health.doctor.mend import copies
 from sturdis.health.doctor.pod_members import PodMember, with_members
 from sturdis.model.aof.election import Holding
 from sturdis.model.commands import Commands
+from tests.support.examining import advised_commands
 from tests.support.running import sturdis
 from tests.support.sentinels import deployment
 
@@ -80,7 +81,7 @@ def test_finds_jobs_and_values_only_in_the_copy(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "why"),
-    [("dump.rdb", "dump.rdb was not compared"), ("appendonlydir/*.incr.aof", "can load it")],
+    [("dump.rdb", "dump.rdb was not compared"), ("appendonlydir/*.incr.aof", "can load the copy")],
 )
 def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
     copy = write_copy(tmp_path / "copy")
@@ -94,13 +95,11 @@ def test_partly_read_copy_is_not_redundant(name, why, tmp_path):
 def test_the_copy_of_a_pod_is_fetched_and_compared_as_advised():
     pod = PodMember(Holding("unseen"), "master", ["/data/kept/7"], "redis")
     commands = Commands(context="prod", namespace="jobs", spec_namespace="jobs")
-    assert (
-        with_members(Diagnoses("", (), ()), {"redis-1": pod}, commands)
-        .notes[1]
-        .startswith(
-            "kubectl --context prod -n jobs cp -c redis redis-1:/data/kept/7 redis-1-copy-7 && "
-            "sturdis doctor --context prod --copies redis-1-copy-7 "
-        )
+    (note,) = with_members(Diagnoses("", (), ()), {"redis-1": pod}, commands).notes
+    (command,) = advised_commands(note)
+    assert command == (
+        "kubectl --context prod -n jobs cp -c redis redis-1:/data/kept/7 redis-1-copy-7 && "
+        "sturdis doctor --context prod --copies redis-1-copy-7"
     )
 
 
@@ -119,11 +118,13 @@ def test_only_redundant_copies_of_the_running_deployment_are_removed(tmp_path):
         same = shutil.copytree(fetched, data / "server-2/kept/1")
         more = write_copy(data / "server-3/kept/1", job(2))
         notes = json.loads(sturdis("doctor", "--json").stdout)["notes"]
-        (advice,) = (shlex.split(one.partition("    ")[0]) for one in notes if "--copies" in one)
+        (advice,) = (shlex.split(*advised_commands(note)) for note in notes if "--copies" in note)
         done = sturdis(*advice[1:], "--dry-run", "--yes")
         status, printed = done.returncode, done.stdout
         assert (status, same.exists()) == (1, True)
-        assert " stays\n  jobs that only it has: bull:mails 2 (waiting)" in printed
+        assert "has 1 job that the master does not have" in " ".join(printed.split())
+        assert ["bull:mails", "2", "waiting"] in map(str.split, printed.splitlines())
+        assert "This copy will not be deleted" in printed
         assert (doctor(fetched, "--yes")[0], fetched.exists()) == (0, True)
         status, printed = doctor(data, "--yes", "--json")
     assert [one["removed"] for one in json.loads(printed)["copies"]] == [True, False]

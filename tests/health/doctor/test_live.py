@@ -17,6 +17,7 @@ from sturdis.model.facts import Unseen
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from tests.support import healthy_facts as healthy
+from tests.support.examining import advised_commands
 from tests.support.live_facts import (
     CALM,
     HELD,
@@ -52,18 +53,18 @@ def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
     told = only(sight(**risen(**{field: "count=20000"})))
     assert (told.id, told.severity) == ("errors.rising", Severity.CRITICAL)
-    assert "10000 a second; clients retry without a pause" in told.seen
+    assert "(10000/s). Clients are retrying without a delay" in told.seen
     same = healthy.INFO | {field: "count=20000"}
     assert ids(sight(before=same, after=same)) == []
     slowly = only(sight(**risen(**{field: "count=2"})))
-    assert "1 a second" in slowly.seen
-    assert "without a pause" not in slowly.seen
+    assert "(1/s)" in slowly.seen
+    assert "without a delay" not in slowly.seen
 
 
 def test_missing_replicas_get_no_advice_that_risks_writes():
     told = only(sight(**risen(errorstat_NOREPLICAS="count=2")))
     assert "config set" not in told.do
-    assert "has taken over" in told.do
+    assert "no other server has become the master" in told.do
 
 
 def test_reports_paused_queue_only_with_waiting_jobs():
@@ -97,9 +98,7 @@ def test_a_limiter_without_expiry_holds_nothing_back():
 def test_busy_workers_are_healthy_until_stuck_on_the_same_jobs():
     seen = sight(queues=queue(CALM, standstill=Standstill(busy=30)), clients=[WORKER])
     assert ids(seen) == []
-    assert (
-        "3 jobs are waiting while its workers are busy with 1; the last of these" in notes(seen)[0]
-    )
+    assert "3 jobs are waiting while the workers are busy with 1 active job" in notes(seen)[0]
     computing = replace(CALM, unlocked=frozenset({"6"}))
     seen = sight(
         queues=queue(computing, standstill=Standstill(busy=50)), clients=[client(NAME, flags="N")]
@@ -115,7 +114,7 @@ def test_detects_worker_that_runs_stall_checks_but_does_not_fetch():
     assert told.id == "workers.idle"
     defective = replace(IDLE, release="6.3.0")
     told = only(sight(queues=queue(defective, standstill=mark, history=history)))
-    assert (told.id, "upgrade BullMQ to 6.3.3" in told.do) == ("workers.idle", True)
+    assert (told.id, "Upgrade BullMQ to 6.3.3" in told.do) == ("workers.idle", True)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +127,8 @@ def test_killed_workers_marker_is_not_a_sign_of_life(waited, events):
         history=History(events, checked=8),
     )
     told = only(sight(queues=killed, clients=[client(command="evalsha", idle=8)]))
-    assert (told.id, told.why.startswith("Likeliest cause: its")) == ("workers.none", True)
+    assert told.id == "workers.none"
+    assert told.why.startswith("Possible causes:\n- the workers have stopped\n")
     restarted = sight(queues=killed, clients=[client()], **risen(uptime_in_seconds="3"))
     assert (ids(restarted), len(notes(restarted))) == ([], 1)
 
@@ -142,24 +142,32 @@ def test_sentinel_defect_is_reported_only_with_sentinels():
 
 def test_reports_unknown_worker_state():
     hidden = found(sight(queues=queue(IDLE), clients=Unseen("CLIENT LIST is refused")))[0]
-    assert "connections are not visible" in hidden.seen
+    assert "connections could not be listed" in hidden.seen
     nameless = client(flags="b", command="brpoplpush")
     told = found(sight(queues=queue(IDLE), clients=[nameless]))
-    assert "1 without a name wait for jobs of some queue" in told[0].seen
+    assert "1 unnamed worker is waiting for jobs" in told[0].seen
     elsewhere = only(sight(queues=queue(IDLE), clients=[replace(WORKER, db=3)]))
     assert (elsewhere.id, "bull:mails (database 3)" in elsewhere.seen) == ("workers.none", True)
 
 
 @pytest.mark.parametrize(
-    ("failures", "names"),
+    ("failures", "severities"),
     [
-        (Failures(50, 50, 9), ["jobs.failing"]),
-        (Failures(24, 50, 9), []),
+        (Failures(50, 50, 9), [Severity.CRITICAL]),
+        (Failures(25, 50, 9), [Severity.CRITICAL]),
+        (Failures(24, 50, 9), [Severity.SERIOUS]),
+        (Failures(10, 50, 9), [Severity.SERIOUS]),
+        (Failures(10, 51, 9), []),
+        (Failures(9, 30, 9), []),
+        (Failures(24, 50, 4000), []),
         (Failures(50, 50, 9_000_000), []),
     ],
 )
-def test_a_queue_fails_if_most_of_its_last_jobs_did(failures, names):
-    assert ids(sight(queues=queue(CALM, failures=failures), clients=[WORKER])) == names
+def test_a_queue_fails_if_many_of_its_last_jobs_did(failures, severities):
+    findings = found(sight(queues=queue(CALM, failures=failures), clients=[WORKER]))
+    assert [(finding.id, finding.severity) for finding in findings] == [
+        ("jobs.failing", severity) for severity in severities
+    ]
 
 
 @pytest.mark.parametrize(
@@ -180,7 +188,7 @@ def test_unserved_jobs_are_reported_with_connected_clients():
     assert only(sight(queues=stuck, clients=[client()])).id == "workers.none"
     told = only(sight(queues=stuck, clients=[WORKER, client()]))
     assert (told.id, told.severity) == ("workers.idle", Severity.CRITICAL)
-    assert "its workers: 1 (10.0.0.7:4000, blocked for 1s since BZPOPMIN)" in told.seen
+    assert "1 worker connection: 10.0.0.7:4000 blocked in BZPOPMIN for 1s" in told.seen
     assert "client kill addr 10.0.0.7:4000" in told.do
 
 
@@ -192,9 +200,11 @@ def test_same_problem_in_many_queues_prints_one_entry():
     assert [(one.id, one.queue) for one in told.found] == [
         ("workers.none", one.queue.name) for one in many
     ]
-    text = diagnoses.text(told, verbose=True)
-    assert "seen: 5,000 queues: bull:mails-0, " in text
-    assert len(text.splitlines()) < 25
+    text = diagnoses.text(told, verbose=False)
+    assert text.startswith("5,000 of 5,000 queues have a problem")
+    assert text.count("[workers.none]") == 1
+    assert "The same applies to 4,990 more queues: mails-10, " in text
+    assert len(text.splitlines()) < 120
 
 
 def test_same_problem_in_few_queues_prints_a_line_each():
@@ -202,7 +212,7 @@ def test_same_problem_in_few_queues_prints_a_line_each():
     seen = sight(queues=[QueueSamples(one, one) for one in few], clients=[])
     text = diagnoses.text(run.judge_server(Spec(), seen), verbose=False)
     assert text.count("[workers.none]") == 1
-    assert re.findall(r"(bull:\w+): ", text) == ["bull:mails", "bull:bills"]
+    assert re.findall(r"(\w+): 3 jobs are waiting", text) == ["mails", "bills"]
 
 
 def test_queue_with_unread_active_jobs_may_be_healthy():
@@ -213,7 +223,7 @@ def test_commands_for_another_database_name_it():
     elsewhere = replace(CALM, queue=Queue("bull", "mails", 2), highest=12)
     told = only(sight(queues=queue(elsewhere), clients=[client()]))
     assert told.seen.startswith("bull:mails (database 2): ")
-    assert told.do == "sturdis cli --db 2 incrby bull:mails:id 1000003"
+    assert advised_commands(told.do) == ["sturdis cli --db 2 incrby bull:mails:id 1000003"]
 
 
 @pytest.mark.parametrize(
@@ -261,15 +271,18 @@ def test_only_a_worker_can_recover_a_stalled_job():
     assert only(sight(queues=queue(stalled), clients=[WORKER])).severity is Severity.MINOR
     alone = only(sight(queues=queue(stalled)))
     assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
-    assert "1 of 1 active jobs have no lock: 4" in alone.seen
+    assert "no lock on 1 of 1 active job (4)" in alone.seen
 
 
 @pytest.mark.parametrize(
     ("live", "sign"),
     [
-        (risen(aof_delayed_fsync="2"), "rose by 2"),
+        (risen(aof_delayed_fsync="2"), "increased by 2"),
         ({"disk_samples": disk_samples(12, 20)}, "12 of 20 samples"),
-        ({"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}}, "2500ms, 3s ago"),
+        (
+            {"latencies": {"aof-fsync-always": Latency(3, 2500, 4000)}},
+            "2500ms for aof-fsync-always 3s ago",
+        ),
     ],
 )
 def test_a_slow_disk_shows_in_three_ways(live, sign):
@@ -292,12 +305,16 @@ def test_ignores_past_disk_slowness():
 def test_full_memory_shows_usage_and_what_can_be_deleted():
     told = full()
     assert told.id == "memory.used"
-    assert "events of bull:mails: 10000 take 54 MiB\n" in told.seen
-    assert "completed of bull:mails: 90000 take 40 MiB ± 1 MiB" in told.seen
+    assert "events of bull:mails (10,000): 54 MiB\n" in told.seen
+    assert "completed of bull:mails (90,000): 40 MiB ± 1 MiB" in told.seen
     assert told.seen.index("events of") < told.seen.index("waiting of")
-    assert told.do.startswith("sturdis doctor --free-memory    deletes completed jobs")
-    assert "sturdis cli config set maxmemory 768mb" in told.do
-    assert "keep failed of bull:mails: 2 of those" in told.do
+    assert told.do.startswith("delete completed jobs")
+    assert advised_commands(told.do) == [
+        "sturdis doctor --free-memory",
+        "sturdis cli config set maxmemory 768mb",
+    ]
+    assert "Do not delete the failed of bull:mails" in told.do
+    assert "children of flows (2)" in told.do
     assert "waiting" not in told.do
     assert "queues were searched among" in full(skipped="queues were searched among 5 keys").seen
 
@@ -307,8 +324,8 @@ def test_shows_memory_usage_without_maxmemory():
     config = healthy.CONFIG | {"maxmemory": "0"}
     told = found(replace(seen, server=replace(seen.server, config=config)))
     (unset,) = (one for one in told if one.id == "memory.maxmemory")
-    assert "events of bull:mails: 10000 take 54 MiB" in unset.seen
-    assert unset.do.startswith("sturdis cli config set maxmemory ")
+    assert "events of bull:mails (10,000): 54 MiB" in unset.seen
+    assert advised_commands(unset.do)[0].startswith("sturdis cli config set maxmemory ")
 
 
 @pytest.mark.parametrize("workers", [(), (WORKER,)])

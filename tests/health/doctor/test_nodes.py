@@ -33,15 +33,15 @@ def refusal(named: NamedNode, sight=LOST) -> ClusterError:
 def test_silent_node_shows_pod_time_and_volume():
     told = only(LOST)
     assert (told.id, told.severity) == ("node.silent", Severity.CRITICAL)
-    assert told.what == "node node1 does not report, and pod redis-0 is stuck on it"
+    assert told.what == "node node1 has stopped reporting, and pod redis-0 is stuck on it"
     for words in (
-        "2026-11-25T11:53:00Z, for 7m", "2026-11-25T11:52:20Z", "still shown as running",
-        f"volume {VOLUME}, attached to node1",
+        "for 7m (since 2026-11-25T11:53:00Z)", "2026-11-25T11:52:20Z", "still shown as running",
+        f"Volume {VOLUME} is attached to node1",
     ):  # fmt: skip
         assert words in told.seen
     assert "--node-is-off node1" in told.do
     assert "power" in told.do, "what to look at before that"
-    assert "keeps writing" in told.why
+    assert "is still writing" in told.why
 
 
 def test_evicted_pod_shows_the_time():
@@ -49,7 +49,7 @@ def test_evicted_pod_shows_the_time():
     pod["metadata"]["deletionTimestamp"] = "2026-11-25T11:58:00Z"
     told = only(seen(node=SILENT, state=scene(pod=pod), attached=[]))
     assert "Terminating since 2026-11-25T11:58:00Z" in told.seen
-    assert f"volume {VOLUME}, which no driver reports as attached" in told.seen
+    assert f"No storage driver reports volume {VOLUME} as attached" in told.seen
 
 
 def after_the_move(last_job=450, checked=None, clients=(), uptime=300):
@@ -77,7 +77,7 @@ def test_recovered_or_unrelated_workers_are_not_called_hung(signs):
 
 
 def test_plan_asks_to_restart_clients_unless_proxied():
-    assert "restart workers and producers" in nodes.off(NAMED, LOST, 100).clients
+    assert "Restart the workers and producers" in nodes.off(NAMED, LOST, 100).clients
     assert not nodes.off(NAMED, LOST, 100, clients_hang=False).clients
 
 
@@ -121,10 +121,10 @@ def test_plan_lists_every_step():
     assert (plan.pod_uid, plan.is_declared, plan.warnings) == ("uid-of-pod", False, ())
     told = str(plan)
     for words in (
-        "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute on node node1",
-        "all of its 12 pods, including those of other deployments",
-        "delete pod redis-0 without waiting", "240s",
-        "Only you can know",
+        "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute to node node1",
+        "evicts the node's 12 pods, including pods of other deployments",
+        "Delete pod redis-0 without waiting", "240s",
+        "Only you can confirm",
     ):  # fmt: skip
         assert words in told
 
@@ -133,8 +133,8 @@ def test_already_tainted_node_only_has_its_pod_moved():
     declared = node(ready="Unknown", taints=(nodes.OUT_OF_SERVICE,))
     plan = nodes.off(NamedNode("node1", declared, (), Unseen("x")), LOST, 100)
     assert plan.is_declared
-    assert "keep the taint" in str(plan)
-    assert "is declared off" in only(seen(node=declared)).seen
+    assert "Keep the taint" in str(plan)
+    assert "is marked as powered off" in only(seen(node=declared)).seen
 
 
 def test_recovered_node_is_reported_until_untainted():
@@ -180,7 +180,7 @@ def test_silence_counts_only_on_a_known_open_path(policies, ping, expected):
 
 def test_unprobed_pod_is_not_called_silent():
     sight = seen(node=SILENT, answers=Unseen("a policy is in the way"))
-    assert "is unknown: a policy is in the way" in only(sight).seen
+    assert "whether the pod still responds: a policy is in the way" in only(sight).seen
     (warning,) = nodes.off(NAMED, sight, 100).warnings
     assert "may still be running" in warning
 

@@ -48,14 +48,14 @@ def test_growing_backlog_estimates_time_until_memory_is_full():
     info = healthy.INFO | {"used_memory": "1000000", "maxmemory": "4600000"}
     seen = backlog([n / 2 for n in range(201)], range(1, 101), memory=shares, after=info)
     told = only(seen)
-    assert "2 a second arrived and 1 a second were fetched" in told.seen
-    assert "fills maxmemory in 60m" in told.seen
+    assert "arrived at 2/s and were picked up at 1/s" in told.seen
+    assert "will reach maxmemory in 60m" in told.seen
 
 
 def test_one_burst_is_a_backlog_that_drains():
     seen = backlog([100] * 700, range(1, 101))
     assert ids(seen) == []
-    assert "drains in about 10m" in notes(seen)[0]
+    assert "will clear in about 10m" in notes(seen)[0]
 
 
 def test_a_few_seconds_of_work_are_no_backlog():
@@ -67,14 +67,16 @@ def test_without_events_the_two_samples_give_the_rates():
     before = replace(CALM, counts={"waiting": 600, "active": 1}, counter=1000)
     after = replace(before, counts={"waiting": 630, "active": 1}, counter=1040, next_jobs=("8",))
     told = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
-    assert "20 a second arrived and 5 a second were fetched" in told.seen
+    assert "arrived at 20/s and were picked up at 5/s" in told.seen
 
 
 def test_a_limiter_beside_busy_workers_is_only_a_possible_cause():
     before = replace(CALM, counts={"waiting": 600, "active": 4}, counter=1000, is_limited=True)
     after = replace(before, counts={"waiting": 630, "active": 4}, counter=1040, next_jobs=("8",))
     told = only(sight(queues=queue(before, after, history=History(), seconds=2), clients=[BUSY]))
-    assert "rate limit is reached.\nOther causes: the workers" in told.why
+    assert told.why.endswith(
+        "Possible causes:\n- the queue has reached its rate limit\n- there are too few workers"
+    )
 
 
 def slowed_down(history):
@@ -91,12 +93,12 @@ def test_backlog_uses_duration_of_the_newest_jobs():
         events += [Event(end + seconds, "active", str(job)), Event(end, "completed", str(job))]
     events.sort(key=lambda event: -event.age)
     finding = slowed_down(History(events, waiting=[Job("7", added=200)]))
-    assert f"A job takes {lasting(2.5)}" in finding.why
+    assert f"A typical job takes {lasting(2.5)}" in finding.why
 
 
 def test_backlog_ignores_duration_of_old_jobs():
     kept = [Job(str(number), started=480.15, finished=480) for number in range(5)]
-    assert "A job takes" not in slowed_down(History(completed=kept)).why
+    assert "A typical job takes" not in slowed_down(History(completed=kept)).why
 
 
 def without_workers(history):
@@ -116,7 +118,7 @@ def test_last_finish_time_needs_all_jobs_to_be_kept():
 def test_the_last_failed_job_may_be_a_removed_one():
     history = History([Event(20, "failed", str(job), "no route") for job in range(20)])
     failing = queue(CALM, CALM, history=history, failures=Failures(20, 20, last=480))
-    assert "the last one 20s ago" in only(sight(queues=failing, clients=[WORKER])).seen
+    assert "latest failure was 20s ago" in only(sight(queues=failing, clients=[WORKER])).seen
 
 
 def test_detects_stuck_lifo_jobs():
@@ -203,7 +205,7 @@ def test_the_stalls_of_one_restart_are_a_note(age, names):
     history = History([*fetched, *(Event(10, "stalled", job) for job in "123")])
     seen = sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=age)])
     assert (ids(seen), len(notes(seen))) == (names, 1 - len(names))
-    assert all("crash" not in one.why for one in found(seen))
+    assert all("killed" not in one.why for one in found(seen))
 
 
 def test_removed_failures_are_read_from_events():
@@ -216,7 +218,7 @@ def test_removed_failures_are_read_from_events():
 def test_duplicate_id_of_an_unfinished_job_is_intended():
     history = History([Event(9, "added", "a"), Event(5, "duplicated", "a")], duplicated=[Job("a")])
     seen = sight(queues=queue(CALM, history=history), clients=[BUSY])
-    assert (ids(seen), "1 of the last 2 adds were ignored" in notes(seen)[0]) == ([], True)
+    assert (ids(seen), "1 of the last 2 adds had no effect" in notes(seen)[0]) == ([], True)
 
 
 @pytest.mark.parametrize(("noscript", "names"), [(0, ["scripts.failing"]), (9, [])])
@@ -239,7 +241,7 @@ def test_a_flush_only_matters_where_there_are_queues():
 
 def test_notes_worker_much_older_than_the_others():
     seen = sight(queues=queue(CALM), clients=[BUSY, replace(BUSY, age=30, address="10.0.0.8:1")])
-    assert "its worker at 10.0.0.7:4000 has been connected for 83m" in notes(seen)[0]
+    assert "the worker at 10.0.0.7:4000 has been connected for 83m" in notes(seen)[0]
 
 
 def test_displaced_jobs_are_not_also_called_missing():
@@ -299,16 +301,16 @@ def test_connection_name_alone_is_not_a_bull_worker(sample, others, name):
 def test_detects_leftover_workers_by_fetching_connections(ages, is_noted):
     workers = [replace(WORKER, age=age) for age in ages]
     seen = sight(queues=queue(CALM), clients=[*workers, *(replace(BUSY, age=n) for n in ages)])
-    assert any("leftover" in note for note in notes(seen)) == is_noted
+    assert any("left over" in note for note in notes(seen)) == is_noted
 
 
 @pytest.mark.parametrize(
     ("job", "option", "words"),
     [
-        ("1", "removeOnFailed", "unlike removeOnFail"),
-        ("1", "retries", "unlike attempts"),
-        ("1", "timeout", "only Bull knows"),
-        ("1", "lockDuration", "give it to the worker"),
+        ("1", "removeOnFailed", "may have meant removeOnFail"),
+        ("1", "retries", "may have meant attempts"),
+        ("1", "timeout", "only Bull supports"),
+        ("1", "lockDuration", "Pass it to the worker"),
         ("1", "repeat", "addBulk()"),
         ("repeat:a:1", "repeat", ""),
         ("1", "repeatJobKey", ""),
@@ -329,7 +331,11 @@ def test_old_or_stall_lock_errors_are_not_blamed_on_the_processor(stalls, starte
 
 @pytest.mark.parametrize(
     ("name", "words"),
-    [("mail", "one process has it"), ("sms", "without a name only"), ("__default__", "a string")],
+    [
+        ("mail", "one process has the handler"),
+        ("sms", "only processes jobs without a name"),
+        ("__default__", "a string"),
+    ],
 )
 def test_completed_jobs_show_who_lacks_a_handler(name, words):
     failed = Job("2", name, finished=5, error=f"Missing process handler for job type {name}")
@@ -342,7 +348,7 @@ def test_detects_scheduler_stopped_by_deduplication(job, is_cause):
     check = KeyCheck([Problem(Kind.SCHEDULER_DEAD, MAILS, 1, ("tick",))])
     merged = queue(CALM, history=History([Event(5, "deduplicated", job, "tick")]))
     told = only(sight(queues=merged, clients=[BUSY], check=check))
-    assert ("remove deduplication" in told.do) == is_cause
+    assert ("Remove deduplication" in told.do) == is_cause
 
 
 @pytest.mark.parametrize(
@@ -380,13 +386,14 @@ def test_a_worker_that_was_restarted_at_once_may_have_crashed():
     history = History([Event(80, "active", "1"), Event(10, "stalled", "1")])
     history = replace(history, waiting=[Job("1", started=80, stalls=2)])
     told = only(sight(queues=queue(CALM, history=history), clients=[replace(BUSY, age=80)]))
-    assert told.why.startswith("Likeliest cause: the worker was killed")
+    assert "Possible causes:\n- the worker was killed" in told.why
 
 
 def test_wrong_key_type_ranks_above_the_workers_it_stopped():
     check = KeyCheck([Problem(Kind.KEY_TYPE, MAILS, 1, ("stalled",))])
     cause, symptom = found(sight(queues=queue(IDLE), check=check))
-    assert (cause.id, symptom.do.startswith("first do as keys.type")) == ("keys.type", True)
+    assert (cause.id, symptom.caused_by) == ("keys.type", "keys.type")
+    assert symptom.do.startswith("fix the key with the wrong type first")
 
 
 @pytest.mark.parametrize(

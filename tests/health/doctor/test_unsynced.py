@@ -8,6 +8,7 @@ from sturdis.health.doctor.facts import DiskSample, ServerActivity
 from sturdis.health.doctor.judge import server
 from sturdis.model.commands import PLAIN
 from tests.support import healthy_facts as healthy
+from tests.support.examining import advised_commands
 
 pytestmark = pytest.mark.pure
 
@@ -33,9 +34,10 @@ def test_reports_unsynced_write_with_a_fix():
     assert told(disk_samples(grew=3)) == ["disk.unsynced"]
     live = ServerActivity(2.0, {}, {}, disk_samples=disk_samples(grew=3))
     (one,) = server.unsynced(live, "everysec", PLAIN)
-    assert "in the 1.7s" in one.seen
-    assert one.do.splitlines()[0] == "sturdis cli config set appendfsync always"
-    assert one.do.splitlines()[2].startswith("sturdis cli config set appendfsync everysec")
+    assert "in the next 1.7s" in one.seen
+    always, _write, everysec = advised_commands(one.do)
+    assert always == "sturdis cli config set appendfsync always"
+    assert everysec == "sturdis cli config set appendfsync everysec"
 
 
 @given(st.integers(1, 20), st.integers(1, 20))

@@ -13,7 +13,7 @@ from sturdis.health.doctor.facts import Load, Standstill
 from sturdis.health.doctor.history import Event, History, Job
 from sturdis.health.doctor.judge import vitals
 from sturdis.health.doctor.judge.outcomes import STALLED
-from sturdis.health.doctor.logs import findings
+from sturdis.health.doctor.logs import findings, merging
 from sturdis.health.doctor.logs.scan import scan
 from sturdis.model.bullmq.schedulers import Scheduler
 from sturdis.model.spec import Spec
@@ -47,7 +47,7 @@ def test_a_stall_is_found_whichever_error_it_left(error):
 @pytest.mark.pure
 def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
     finding = stalled(LOST_LOCK)
-    assert finding.in_brief().why.startswith("Likeliest cause: a job blocks the event loop")
+    assert "Possible causes:\n- a job blocks the event loop" in finding.in_brief().why
     assert "lockDuration" in finding.do.splitlines()[0]
     assert "more CPU" not in finding.do
     assert "killed" not in finding.why
@@ -59,7 +59,7 @@ def test_workers_that_outlive_a_stall_get_a_longer_lock_first_and_no_more_cpu():
 )
 def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_now):
     finding = stalled(STALLED, age, completed)
-    assert f" {completed} jobs completed since" in finding.seen
+    assert f" {completed} jobs have completed since" in finding.seen
     assert finding.is_wrong_now == is_wrong_now
 
 
@@ -67,7 +67,7 @@ def test_a_cure_shows_in_the_jobs_that_completed_since(age, completed, is_wrong_
 @pytest.mark.parametrize("age", [30, 1200])
 def test_a_log_is_evidence_only_for_a_present_finding(age):
     logged = findings.judge("log", scan([f"Error: {LOST_LOCK}\nError: {STALLED}\n".encode()])).found
-    merged = findings.merged(logged, [stalled(STALLED, age, 100)])
+    merged = merging.merged(logged, [stalled(STALLED, age, 100)])
     assert len(merged) == (1 if age == 30 else 3)
     assert merged[0].is_wrong_now
     assert "Missing lock for job" in merged[0].seen
@@ -79,7 +79,8 @@ def test_a_log_is_evidence_only_for_a_present_finding(age):
 def test_any_rising_error_is_a_fact_and_trouble_if_it_hits_queues(word, command):
     after = {f"errorstat_{word}": "count=20", f"cmdstat_{command}": "calls=0,rejected_calls=20"}
     server = sight(queues=queue(DRAINED), clients=[WORKER], load=Load(2, {}, after))
-    assert [*vitals.unusual(server.activity)] == [("", f"20 {word} errors within 2.0s")]
+    fact = f"the server answered other clients with 20 {word} errors in 2.0s"
+    assert [*vitals.unusual(server.activity)] == [("", fact)]
     present = [finding.id for finding in found(server) if word in finding.seen]
     assert present == ["errors.rising"] * (command == "evalsha")
 
@@ -117,7 +118,8 @@ def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(work
 def test_workers_that_came_after_the_last_stall_decide_no_cause():
     history = History(failed=[Job("1", started=70, finished=70, stalls=2, error=STALLED)])
     finding = only(sight(queues=queue(FAILED, history=history), clients=[replace(WORKER, age=60)]))
-    assert "event loop of the former workers, or they were killed" in finding.in_brief().why
+    causes = "the previous workers were killed during a job, or a job blocked their event loop"
+    assert causes in finding.in_brief().why
 
 
 async def add_large(url):
@@ -128,7 +130,7 @@ async def add_large(url):
 
 @pytest.mark.slow
 def test_doctor_and_queues_show_name_the_field_that_makes_jobs_large(tmp_path):
-    fact = "the largest field is data of job 1: 293 KiB"
+    fact = "the largest field is data of job 1 (293 KiB)"
     with start_server(tmp_path, *SETTINGS) as server:
         asyncio.run(add_large(url_of(server)))
         assert examined(server).facts == (("bull:mails", fact),)

@@ -105,7 +105,7 @@ def test_explains_why_jobs_wait(tmp_path):
     assert queues_of(found, "workers.idle") == ["bull:stuck"]
     idle = told(found, "workers.idle")
     assert "BullMQ 6.3.2" in idle.why
-    assert "upgrade BullMQ to 6.3.3" in idle.do
+    assert "Upgrade BullMQ to 6.3.3" in idle.do
     assert queues_of(found, "queue.paused") == ["bull:paused"]
     assert queues_of(found, "jobs.failing") == ["bull:failing"]
     assert re.search(r"(\d+) of the last \1 jobs failed", told(found, "jobs.failing").seen)
@@ -113,7 +113,7 @@ def test_explains_why_jobs_wait(tmp_path):
     notes = {note.partition(": ")[0]: note for note in found.notes if "backup" not in note}
     assert notes.keys() == {"bull:busy", "bull:limited"}
     assert "busy with 1" in notes["bull:busy"]
-    assert "rate limit, which ends in" in notes["bull:limited"]
+    assert "rate limit, which expires in" in notes["bull:limited"]
     assert ids(found) == {
         "workers.none", "workers.idle", "queue.paused", "jobs.failing", "bullmq.release",
     }  # fmt: skip
