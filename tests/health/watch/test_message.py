@@ -8,11 +8,14 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.judge.advice import likely, possible
+from sturdis.health.watch import advice
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify import incidents
 from sturdis.health.watch.notify.markup import markdown
 from sturdis.health.watch.notify.message import SHORTENED, Message, Priority
 from sturdis.model.bullmq.queues import Queue
+from sturdis.model.precautions import may_empty
 from sturdis.model.report import Severity
 
 pytestmark = pytest.mark.pure
@@ -68,8 +71,47 @@ def test_steps_that_several_queues_share_are_given_once():
     cures = {"a": "undo it:\nrestore all\nhurry", "b": "undo it:\nrestore all\nor:\nlist\nhurry"}
     cures["c"] = "undo it:\nrestore c\nhurry"
     notices = [Notice("event", 9, in_queue(name, replace(STUCK, do=cures[name]))) for name in cures]
-    advice = Message("server", notices).values()["text"].partition("Do: ")[2]
-    assert advice == "undo it:\nrestore all\nor:\nlist\nundo it:\nrestore c\nhurry"
+    steps = Message("server", notices).values()["text"].partition("Do: ")[2]
+    assert steps == "undo it:\nrestore all\nor:\nlist\nundo it:\nrestore c\nhurry"
+
+
+def test_combined_advice_keeps_each_step_with_all_its_commands():
+    first, second = (f"run both:\n  sturdis show {name}\n  sturdis doctor\nWait" for name in "ab")
+    assert list(advice.without_repeats([first, second])) == [first.removesuffix("\nWait"), second]
+    assert advice.merged([first, second]) == (
+        f"{first}\nRun both:\n  sturdis show b\n  sturdis doctor"
+    )
+
+
+def summary_of(**texts):
+    return Message("server", [Notice("problem", 9, replace(STUCK, **texts))]).summary()
+
+
+@pytest.mark.parametrize("separator", [". ", "; ", "\n"])
+def test_long_evidence_is_clipped_after_a_whole_fact(separator):
+    assert "12 jobs are waiting …\nWhy:" in summary_of(seen=f"12 jobs are waiting{separator}" * 40)
+
+
+@pytest.mark.parametrize("separator", [" ", "\n"])
+def test_a_long_explanation_is_clipped_but_keeps_its_causes(separator):
+    effect, causes = "Jobs wait. " * 90, ("a crash", "a typo")
+    summary = summary_of(why=effect + separator + possible(causes))
+    assert summary.endswith("Jobs wait.\nPossible causes:\n- a crash\n- a typo\nDo: do")
+    summary = summary_of(why=effect + separator + likely(causes[0], causes[1:]))
+    assert summary.endswith("Jobs wait.\nLikely cause: a crash.\nDo: do")
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "Only if it is off, move the pod:\n  sturdis doctor --node-is-off a",
+        "Run this:\n  docker stop a; docker start a",
+        may_empty("Then restart the server"),
+    ],
+)
+def test_a_long_step_keeps_its_condition_its_command_and_its_warning(step):
+    do = "Check this. " * 25 + step
+    assert summary_of(do=do).endswith(f"Do: {do}")
 
 
 def test_a_thousand_queues_make_one_short_message():
@@ -123,10 +165,10 @@ def test_a_digest_is_short_quiet_and_pages_nobody():
 def test_shortening_spares_commands_and_the_undo_of_a_loss():
     undo = f"sturdis restore /{'long' * 200} --only"
     loss = Notice("event", 1, replace(WORDY, id="jobs.lost", do=undo), lost_jobs=30)
-    advice = f"{WORDY.do}If it is meant, add --expect a:b"
-    problem = Notice("problem", 0, replace(WORDY, do=advice))
+    with_option = f"{WORDY.do}If it is meant, add --expect a:b"
+    problem = Notice("problem", 0, replace(WORDY, do=with_option))
     assert undo in Message("server", [problem, loss, replace(loss, at=2, finding=RISK)]).summary()
-    assert advice in Message("server", [problem]).summary()
+    assert with_option in Message("server", [problem]).summary()
 
 
 @pytest.mark.parametrize(

@@ -503,6 +503,7 @@ def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path)
         ("sturdis a 'x, y;    z'\"'\" b, then wait", ["sturdis a 'x, y;    z'\"'\" b"]),
         ("sturdis a; if it is meant, sturdis b", ["sturdis a", "sturdis b"]),
         ("read its log, then sturdis a again", ["sturdis a"]),
+        ("list them:\n  ss -tn\n  docker a; docker b\nThen wait", ["ss -tn", "docker a; docker b"]),
         ("start a worker, then run sturdis doctor again", []),
         ("start a worker for 'x, sturdis cli flushall    y'", []),
     ],

@@ -94,7 +94,7 @@ def test_misspelled_job_name_gets_a_suggestion(name, has_hint):
     story = Story(f"mails:runsEvery.{name}=20s")
     story.run("cleanup")
     story.quietly(2)
-    assert ('did you mean "cleanup"?' in story.told[0].finding.do) == has_hint
+    assert ('Did you mean "cleanup"?' in story.told[0].finding.do) == has_hint
 
 
 def test_names_with_ids_are_capped_and_evict_no_real_name():

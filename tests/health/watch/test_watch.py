@@ -26,7 +26,7 @@ from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.export_sites import Site, add, application, finish
 from tests.support.faults import url_of
 from tests.support.keys import Key
-from tests.support.running import STURDIS, type_line
+from tests.support.running import STURDIS, commands_in, type_line
 from tests.support.sentinels import sentinel
 from tests.support.servers import start_server, wait_until
 from tests.support.watching import hook, waiting
@@ -68,6 +68,16 @@ def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path)
     assert (figures.waiting, figures.workers, figures.throughput) == (3, 0, 0)
     assert figures.oldest >= HOUR
     assert not [path for path in (tmp_path / "state").iterdir() if b"s3cret" in path.read_bytes()]
+
+
+def test_short_alert_for_missing_workers_has_its_causes_and_commands(server, tmp_path):
+    server.call_all(waiting("mails", 3))
+    with watcher(server, tmp_path) as watching:
+        assert news(watching, 2) == [("problem", "workers.none", "mails")]
+        (notice,) = (notice for notice in watching.view.told if notice.kind == "problem")
+    summary = Message("server", [notice]).summary()
+    assert notice.finding.why.splitlines()[-1] in summary
+    assert commands_in(summary) == commands_in(notice.finding.do) != []
 
 
 def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path):
@@ -281,7 +291,9 @@ def test_the_end_counts_the_jobs_in_backoff_and_its_command_runs_them_all(server
         assert news(watching, 2) == [("resolved", "jobs.retrying", "mails")]
         (end,) = watching.view.told
     assert end.note == "460 jobs are still waiting for another attempt."
-    type_line(end.retry.partition("    ")[0] + " --yes")
+    assert end.retry.startswith("skip the backoff")
+    (promote,) = commands_in(end.retry)
+    type_line(f"{promote} --yes")
     assert server.call("LLEN", "bull:mails:wait") == 460
     assert server.call("ZCARD", "bull:mails:delayed") == 7
 

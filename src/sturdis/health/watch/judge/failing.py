@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.history import DAY, HOUR, WITHHELD
 from sturdis.health.doctor.judge import expected, outcomes
-from sturdis.health.doctor.judge.advice import possible
+from sturdis.health.doctor.judge.advice import possible, steps
 from sturdis.health.doctor.judge.outcomes import STALLED
 from sturdis.health.watch.activity import UNNAMED
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
@@ -243,7 +243,7 @@ def _describe(context: QueueContext, subjects: Subjects, *, every_job_fails: boo
         what,
         f"{context.queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
         "They have used up their attempts, and are not processed again by themselves.",
-        "\n".join(dict.fromkeys(advice)),
+        steps(*dict.fromkeys(advice)),
         since=since,
         subjects=tuple(subjects),
         job_names=tuple(names),
@@ -344,7 +344,7 @@ def _crashing(context: QueueContext) -> Diagnosis | None:
     causes = ("a job crashes the process", "it runs out of memory", "a health check has it killed")
     do = "read the log and the exit status of a worker that has ended; more would crash too"
     if context.queue.failed_jobs:
-        do += f"\n{outcomes.retry_advice(context.queue, context.commands, '--reason', STALLED)}"
+        do = steps(do, outcomes.retry_advice(context.queue, context.commands, "--reason", STALLED))
     return Diagnosis(
         CRASHING,
         Severity.CRITICAL,

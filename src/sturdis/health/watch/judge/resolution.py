@@ -10,7 +10,7 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import BACKLOG_JOBS, QueueSamples
 from sturdis.health.doctor.history import HOUR
-from sturdis.health.doctor.judge.advice import jobs_are, queue_task
+from sturdis.health.doctor.judge.advice import jobs_are, queue_task, steps
 from sturdis.health.doctor.judge.outcomes import promote_advice
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.notices import Notice
@@ -104,7 +104,8 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
         outcome = FAILED_LEFT
     if queue and (in_backoff := _in_backoff(finding, queue, round_)):
         sentences.append(in_backoff)
-        retry = f"{retry}\n{promote_advice(queue, commands)}".lstrip()
+        promote = promote_advice(queue, commands)
+        retry = steps(retry, promote) if retry else promote.removeprefix("then ")
         outcome = outcome or IN_BACKOFF
     if dropped := _dropped(counts, failed, kept):
         sentences.append(dropped)

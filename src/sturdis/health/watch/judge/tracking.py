@@ -15,7 +15,7 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import History
-from sturdis.health.watch import notices
+from sturdis.health.watch import advice, notices
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.judge import resolution
 from sturdis.health.watch.judge.resolution import IncidentCounts
@@ -193,11 +193,10 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     """Return one finding for two with the same key: the first, with the subjects of both."""
     if set(other.subjects) <= set(first.subjects):
         return first
-    advice = dict.fromkeys(f"{first.do}\n{other.do}".split("\n"))
     return replace(
         first,
         seen=f"{first.seen}; {other.seen.removeprefix(f'{other.place}: ')}",
-        do="\n".join(advice),
+        do=advice.merged((first.do, other.do)),
         subjects=(*first.subjects, *other.subjects),
     )
 

@@ -11,18 +11,20 @@ from urllib.parse import urlencode
 
 from msgspec import Struct
 
-from sturdis.health.doctor.diagnosis import RANKS, Diagnosis
+from sturdis.health.doctor.diagnosis import POSSIBLE, RANKS, Diagnosis
+from sturdis.health.watch.advice import without_repeats
 from sturdis.health.watch.notices import KINDS, Notice, shown_time
 from sturdis.health.watch.notify.markup import inert
 from sturdis.model import formats
+from sturdis.model.precautions import MAY_EMPTY
 from sturdis.model.report import Severity
-from sturdis.text.pasteable import commands_last, split_commands
+from sturdis.text.pasteable import COMMAND_INDENT, commands_last, split_commands
 from sturdis.text.units import lasting, listed, shortened, visible
 
-PHONE_LENGTH = 700
+PHONE_LENGTH = 1000
 """The length beyond which a short message leaves out the advice for all but its first item."""
 
-PROSE_LENGTH, TITLE_LENGTH = 160, 200
+PROSE_LENGTH, TITLE_LENGTH = 220, 200
 """Maximum characters of a line of prose in a short message, and of a title."""
 
 QUEUES_NAMED = 3
@@ -32,6 +34,8 @@ QUEUES_SHOWN = 10
 """Maximum number of queues under one headline whose facts and commands a message has."""
 
 SHORTENED = "The output of watch has the rest."
+
+_CAUSES = re.compile(rf"(?:Likely cause|{POSSIBLE}s?):")
 
 Group = Sequence[Notice]
 """Notices that differ only in their queue."""
@@ -200,7 +204,7 @@ def _digest_lines(entries: Group, detail: _Detail) -> Iterator[str]:
     for name, findings in by_id.items():
         in_full = findings if detail is _Detail.FULL else findings[:QUEUES_SHOWN]
         for finding in in_full:
-            fact = _clipped(finding.seen.removeprefix(f"{finding.place}: "), "; ")
+            fact = _first_facts(finding.seen.removeprefix(f"{finding.place}: "))
             yield ": ".join(filter(None, (finding.place, finding.what, f"{fact} [{name}]")))
         if others := [finding.place or finding.node for finding in findings[len(in_full) :]]:
             yield f"Likewise: {listed(others, QUEUES_SHOWN)}"
@@ -237,31 +241,40 @@ def _explanation(group: Group, detail: _Detail) -> Iterator[str]:
         place = f"{notice.finding.place}: "
         fact = notice.note and place + notice.note if is_end else notice.finding.seen
         fact = fact if group[1:] else fact.removeprefix(place)
-        facts.append(fact if is_full or is_end else _clipped(fact, "; "))
+        facts.append(fact if is_full or is_end else _first_facts(fact))
     which = f", for the first {len(named)}" if group[len(named) :] else ""
     yield ("" if is_end else f"Seen{which}: ") + "\n".join(filter(None, facts))
     if detail >= _Detail.SHORT and not is_end:
-        yield f"Why: {first.finding.why if is_full else _clipped(first.finding.why, '. ', '; ')}"
+        yield f"Why: {first.finding.why if is_full else _short_why(first.finding)}"
     # Each queue needs its own command to get its jobs back. Other advice differs only in the
     # queue's name, so one example is enough.
     remedies = [*dict.fromkeys(notice.retry if is_end else notice.finding.do for notice in named)]
     if remedies[1:] and not (is_end or first.kind == "event"):
         remedies, which = remedies[:1], ", for the first"
-    advice = "\n".join(map(commands_last, _without_repeats([*filter(None, remedies)])))
+    advice = "\n".join(without_repeats([*filter(None, remedies)]))
     if advice and detail >= _Detail.ADVICE:
-        yield f"Do{which}: " + (advice if is_full else "\n".join(map(_gist, advice.split("\n"))))
+        yield f"Do{which}: " + "\n".join(_advice_lines(advice, is_full=is_full))
     if which and any(map(_brings_jobs_back, group[len(named) :])):
         yield "With --json or --listen, watch shows the commands for the other queues."
     yield "" if is_end else first.note
 
 
-def _without_repeats(remedies: Sequence[str]) -> Iterator[str]:
-    """Yield advice without the steps that later advice repeats; a step includes its heading."""
-    steps = [re.split(r"(?<!:)\n", remedy) for remedy in remedies]
-    for number, own in enumerate(steps, start=1):
-        later = {step for others in steps[number:] for step in others}
-        if rest := [step for step in own if step not in later]:
-            yield "\n".join(rest)
+def _first_facts(seen: str) -> str:
+    """Return as many whole facts as fit a line of a short message."""
+    if len(seen) <= PROSE_LENGTH:
+        return seen
+    end = max(seen.rfind(mark, PROSE_LENGTH // 4, PROSE_LENGTH) for mark in (". ", "; ", "\n"))
+    return f"{seen[:end]} …" if end > 0 else _clipped(seen)
+
+
+def _short_why(finding: Diagnosis) -> str:
+    """Return the start of the explanation, and then the likely cause or the possible ones."""
+    why = finding.in_brief().why
+    causes = _CAUSES.search(why)
+    start = causes.start() if causes else len(why)
+    effect = _clipped(why[:start].strip().replace("\n", " "), ". ", "; ")
+    # The causes are never clipped: the first of several is no likelier than the others.
+    return "\n".join(filter(None, (effect, why[start:])))
 
 
 def _clipped(prose: str, *separators: str) -> str:
@@ -274,9 +287,21 @@ def _clipped(prose: str, *separators: str) -> str:
     return shortened(prose, PROSE_LENGTH)
 
 
+def _advice_lines(advice: str, *, is_full: bool) -> Iterator[str]:
+    """Yield the lines of advice. An indented command and the line before it stay whole."""
+    lines = advice.split("\n")
+    for line, following in zip(lines, [*lines[1:], ""], strict=True):
+        if line.startswith(COMMAND_INDENT):
+            yield line
+        elif is_full or following.startswith(COMMAND_INDENT):
+            yield commands_last(line)
+        else:
+            yield from map(_gist, commands_last(line).split("\n"))
+
+
 def _gist(advice: str) -> str:
-    """Shorten a long line of advice to its first sentence, unless it has a command or option."""
+    """Shorten a long line to its first sentence, unless it has a command, option or warning."""
     has_command = any(command for _prose, command in split_commands(advice))
-    if len(advice) <= PROSE_LENGTH or has_command or "--" in advice:
+    if len(advice) <= PROSE_LENGTH or has_command or "--" in advice or MAY_EMPTY in advice:
         return advice
     return re.split(r"(?<=\.) (?=[A-Z])", advice)[0]

@@ -11,7 +11,7 @@ from sturdis.health.watch.page.charts import when
 from sturdis.model.commands import PLAIN
 from sturdis.text import pages
 from sturdis.text.pages import text
-from sturdis.text.pasteable import split_commands
+from sturdis.text.pasteable import COMMAND_INDENT, split_commands
 from sturdis.text.units import lasting, listed, shortened
 
 MAX_LISTED = 10
@@ -20,8 +20,14 @@ MAX_LISTED = 10
 
 def advice(do: str) -> str:
     """Return advice as markup, in which one click selects a command."""
+    return "\n".join(map(_advice_line, do.split("\n")))
+
+
+def _advice_line(line: str) -> str:
+    if line.startswith(COMMAND_INDENT):
+        return f"<code>{text(line.removeprefix(COMMAND_INDENT))}</code>"
     parts: list[str] = []
-    for prose, command in split_commands(do):
+    for prose, command in split_commands(line):
         is_alternative = bool(parts) and prose.startswith("; ")  # it gets a line of its own
         parts.append(_prose(f"\n{prose[2:]}" if is_alternative else prose))
         parts.append(f"<code>{text(command)}</code>" if command else "")
