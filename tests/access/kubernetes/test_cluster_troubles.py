@@ -1,6 +1,7 @@
 """Why a deployment does not serve, told from what an API server shows."""
 
 import json
+import re
 from typing import Any
 
 import pytest
@@ -10,7 +11,10 @@ from msgspec.structs import replace
 
 from sturdis.access.kubernetes import progress
 from sturdis.access.kubernetes.troubles import DeploymentState, Trouble, troubles
-from tests.support.cluster_objects import COMMANDS, claim
+from sturdis.model.render import pod_scripts
+from sturdis.model.spec import Spec
+from sturdis.text.pasteable import advice_lines
+from tests.support.cluster_objects import COMMANDS, claim, pod
 from tests.support.pod_states import container, scene
 
 pytestmark = pytest.mark.pure
@@ -158,6 +162,31 @@ def test_quotes_the_start_scripts_refusal():
     trouble = only(crashed(log))
     assert "is damaged: byte 4711" in trouble.why
     assert trouble.do == "sturdis repair"
+
+
+@pytest.mark.parametrize("error", ["Bad file format", "Unexpected end of file"])
+@pytest.mark.parametrize("profile", ["plain", "full"])
+def test_bad_end_of_file_suggests_the_full_profile_only_to_a_plain_pod(profile, error):
+    state = crashed(f"1:M # {error} reading the append only file appendonly.aof.1.incr.aof\n")
+    assert state.pod is not None
+    state.pod["spec"] = pod(Spec(profile=profile))["spec"]
+    advice = only(state).do
+    assert ("`profile: full`" in advice) is (profile == "plain")
+    assert "`sturdis repair`" in advice
+
+
+def test_start_scripts_advice_keeps_its_sentences_and_commands_whole():
+    script = pod_scripts.start_script(Spec(profile="full"))
+    values = dict(re.findall(r"""(?m)^(repair|offline)=['"](.*)['"]$""", script))
+    log = (
+        "error[data.corrupt]: the file is damaged\nwhy: byte 4711\n"
+        f"do:  {values['repair']} shows what of it can be kept: {values['offline']}\n"
+    )
+    repair, stop, command, mount = advice_lines(only(crashed(log)).do)
+    assert repair[0].startswith("`sturdis repair` (see docs/repair.md#on-kubernetes) shows what")
+    assert command == ("kubectl -n redis scale statefulset redis --replicas 0", True)
+    assert [is_command for _text, is_command in (repair, stop, mount)] == [False] * 3
+    assert "data-redis-0" in mount[0]
 
 
 def test_reports_oom_kill():

@@ -69,4 +69,5 @@ def test_doctor_and_verify_advise_a_rewrite_first():
     spec = Spec(profile="plain")
     facts = replace(seen(open_transaction="transaction 9 of 1.incr.aof"), guarded=False)
     assert "persistence.loaded" in {diagnosis.id for diagnosis in of_facts(spec, facts)}
-    assert "bgrewriteaof" in finding(facts, "persistence.loaded", spec).do.splitlines()[0]
+    _purpose, command, *_later = finding(facts, "persistence.loaded", spec).do.splitlines()
+    assert command.endswith(" bgrewriteaof")

@@ -58,6 +58,29 @@ def test_long_text_is_truncated_with_a_count():
     assert len(told.splitlines()) < 20
 
 
+@pytest.mark.parametrize("filler", ["--save 60 1 " * 20, "x" * 200])
+def test_long_values_are_shown_where_they_differ(filler):
+    before, after = ({"command": ["sh", f"{filler} --maxmemory {size}"]} for size in (100, 250))
+    (change,) = shown(before, after)
+    old, new = change.partition(": ")[2].split(" → ")
+    assert (old[0], new[0]) == ("…", "…")
+    assert "--maxmemory 100" in old
+    assert "--maxmemory 250" in new
+
+
+def test_long_value_that_only_grows_shows_its_new_end():
+    (change,) = shown({"command": "word " * 40 + "end"}, {"command": "word " * 40 + "end --more"})
+    old, new = change.split(" → ")
+    assert (old.endswith("word end"), new.endswith("word end --more")) == (True, True)
+
+
+def test_long_values_with_a_password_stay_hidden():
+    before, after = ({"args": f"--requirepass {'x' * 200}{end}"} for end in ("one", "two"))
+    assert shown({"template": before}, {"template": after}) == [
+        f"spec.template.args: {HIDDEN} → {HIDDEN}"
+    ]
+
+
 def test_ignores_server_managed_fields():
     before = {"metadata": {"name": "a", "uid": "1", "generation": 1, "managedFields": []}}
     after = {"metadata": {"name": "a", "resourceVersion": "9"}, "status": {"replicas": 1}}
