@@ -127,7 +127,7 @@ def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
 
 def typed(advice, option):
     """Run the command with that option, as doctor printed it."""
-    (command,) = re.findall(rf"sturdis (doctor .*{option} .*?)(?:\. If|$)", advice)
+    (command,) = re.findall(rf"(?m)^  sturdis (doctor .*{option} .*)$", advice)
     done = sturdis(*shlex.split(command), "--yes", timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
@@ -155,7 +155,7 @@ def test_plain_client_survives_lost_node_and_advice_recovers_the_pod(
     assert not client.lost(master(deployed, witness))
 
     seen = follow_advice(deployed, machine, lone, nodes[lone])
-    assert "is unknown" not in seen, "a pod that the policy admits has asked"
+    assert "could not check" not in seen.lower(), "a pod that the policy admits has asked"
     assert not client.lost(master(deployed, witness))
 
 
@@ -279,7 +279,8 @@ def test_server_behind_a_policy_is_probed_from_inside_before_moving(cluster, mac
         shut_out.write_text(f"{deployed.file.read_text()}monitoring: {{exporter: {{port: 9}}}}\n")
         with stopped(kubelet(node)):
             lost(cluster, node)
-            assert "is unknown" in doctor(deployed, spec=shut_out).find("node.silent")["seen"]
+            silent = doctor(deployed, spec=shut_out).find("node.silent")
+            assert "Could not check whether the pod still responds" in silent["seen"]
             refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes", spec=shut_out)
             assert f"node {node} is not powered off" in refused.stderr
         machine.crash(node)
@@ -295,7 +296,7 @@ def follow_advice(deployed, machine, pod, node):
     printed = typed(found["do"], "--node-is-off")
     moved_to = deployed.get("pod", pod)["spec"]["nodeName"]
     assert moved_to != node
-    assert f"serves   on {moved_to}" in printed
+    assert f"is ready on node {moved_to} " in printed
     machine.power_on(node)
     deployed.cluster.kubectl("wait", f"node/{node}", "--for=condition=Ready", "--timeout=90s")
     typed(doctor(deployed).find("node.returned")["do"], "--node-returned")

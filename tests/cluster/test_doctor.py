@@ -1,6 +1,7 @@
 """`doctor --context`: each thing that goes wrong with a server that runs, made for real."""
 
 import json
+import re
 import secrets
 from collections.abc import Iterator
 
@@ -55,7 +56,7 @@ def test_nothing_is_wrong_with_a_healthy_deployment(running):
     found = doctor(running)
     assert (found.ids, found.unseen) == (set(), ()), found.told
     answer = " ".join(running.sturdis("doctor").stdout.split())
-    assert answer.startswith("whether jobs run is unknown: this server has no queue")
+    assert answer.startswith("No BullMQ queues found on this server")
     assert f"pod/{POD} in namespace {running.namespace} of " in answer
     assert "no problems" in answer or "persistence.fsync" in answer
 
@@ -87,7 +88,7 @@ def test_counts_evictions_after_the_policy_is_fixed(changed):
     redis(changed, "config", "set", "maxmemory-policy", "noeviction", "maxmemory", "80530636")
     found = doctor(changed).find("keys.evicted")
     assert (found["severity"], found["wrong_now"]) == ("serious", False)
-    assert "evicted_keys 0" not in found["seen"]
+    assert re.search(r"evicted_keys is [1-9]", found["seen"])
 
 
 @pytest.mark.thorough
@@ -172,8 +173,8 @@ def test_reports_oom_kill_after_recovery(cluster, tmp_path):
         cluster.wait_ready(found.namespace, POD)
         told = doctor(found).find("memory.killed")
         assert told["severity"] == "serious"
-        assert "memory limit 128Mi" in told["seen"]
-        assert "maxmemory 80530636 B" in told["seen"]
+        assert "memory limit is 128Mi" in told["seen"]
+        assert "maxmemory is 76.8 MiB" in told["seen"]
 
 
 @pytest.mark.usefixtures("machine")

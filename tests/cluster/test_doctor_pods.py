@@ -99,7 +99,7 @@ def test_reports_liveness_kill_after_recovery(cluster, tmp_path):
         cluster.wait_ready(found.namespace, POD)
         told = doctor(found).find("probe.liveness")
         assert told["severity"] == "serious"
-        assert "1 times within the last hour" in told["seen"]
+        assert "killed 1 time in the last hour" in told["seen"]
 
 
 @pytest.mark.thorough

@@ -114,7 +114,7 @@ def test_doctor_reports_clients_that_hang_on_a_lost_node(cluster, machine, names
     machine.crash(node)
     lost(cluster, node)
     moved = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
-    assert "restart workers and producers" in moved.stdout, moved.stdout + moved.stderr
+    assert "Restart the workers and producers" in moved.stdout, moved.stdout + moved.stderr
     for _run in range(2):  # while workers might still reconnect, and afterwards
         diagnosed = doctor(deployed)
         assert "minor" not in {finding["severity"] for finding in diagnosed.findings}

@@ -1,5 +1,6 @@
 """A node that does not report: what `doctor` says of it, refuses, and does on a person's word."""
 
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -49,7 +50,7 @@ def test_healthy_missing_or_unrelated_node_cannot_be_declared_off(cluster, deplo
         assert told in refused.stderr
     assert "did you mean node" in deployed.sturdis("doctor", "--node-is-off", "node9").stderr
     back = deployed.sturdis("doctor", "--node-returned", here)
-    assert back.stdout == f"nothing to change: node {here} is not declared off\n"
+    assert back.stdout == f"Nothing to change: node {here} is not marked as powered off\n"
     assert OUT_OF_SERVICE not in taints(cluster, here)
 
 
@@ -58,7 +59,7 @@ def test_node_with_a_dead_kubelet_is_not_considered_off(cluster, deployed):
     with stopped(kubelet(node)):
         lost(cluster, node)
         told = doctor(deployed).find("node.kubelet")
-        assert "answers" in told["what"]
+        assert "still responds" in told["what"]
         refused = deployed.sturdis("doctor", "--node-is-off", node, "--yes")
         assert (refused.returncode, error_code(refused)) == (18, "cluster.node")
         assert "responds through the API server" in refused.stderr
@@ -96,16 +97,16 @@ def test_two_servers_on_one_volume_lose_acknowledged_writes(
 def refuses_to_guess(deployed: Deployed, node: str) -> None:
     """What is told of a node that may be off or cut off, and what is not done about it."""
     told = doctor(deployed).find("node.silent")
-    assert told["what"] == f"node {node} does not report, and pod {POD} is stuck on it"
+    assert told["what"] == f"node {node} has stopped reporting, and pod {POD} is stuck on it"
     volume = deployed.get("pvc", f"data-{POD}")["spec"]["volumeName"]
-    for words in ("not ready since 2", f"volume {volume}"):
-        assert words in told["seen"]
-    assert "keeps writing" in told["why"]
-    for words in ("power", "IPMI", "console", f"--node-is-off {node}", "only cut off"):
+    assert re.match(r"not ready for .* \(since 2", told["seen"])
+    assert f"volume {volume}" in told["seen"].lower()
+    assert "its server is still writing" in told["why"]
+    for words in ("power", "IPMI", "console", f"--node-is-off {node}", "fix its network instead"):
         assert words in told["do"]
     unsaid = deployed.sturdis("doctor", "--node-is-off", node)
     assert (unsaid.returncode, "error[usage.not_agreed]" in unsaid.stderr) == (2, True)
-    assert "Only you can know that it is off." in unsaid.stderr
+    assert "Only you can confirm that the node is powered off." in unsaid.stderr
     deployments.grant(deployed.cluster, deployed.namespace, LIMITED, {"pods": ["get"]})
     few = deployed.sturdis("doctor", "--node-is-off", node, "--yes", context=LIMITED)
     assert (few.returncode, error_code(few)) == (18, "cluster.forbidden")

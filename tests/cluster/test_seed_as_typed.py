@@ -159,8 +159,9 @@ def assert_sturdis_finds_the_spec(folder: Path, cluster: Cluster) -> None:
     checks = {check["id"]: check for check in json.loads(verified.stdout)["checks"]}
     assert [check for check in checks.values() if check["verdict"] == "fail"] == []
     assert checks["cluster.drift"]["verdict"] == "pass"
-    diagnosed = run("doctor", "--json").stdout
-    assert "sturdis render --spec apps/sturdis.yaml, commit and push" in diagnosed
+    notes = json.loads(run("doctor", "--json").stdout)["notes"]
+    deploy = "commit and push:\n  sturdis render --spec apps/sturdis.yaml"
+    assert any(note.endswith(deploy) for note in notes), notes
     assert "cluster.drift" not in run("doctor").stdout
 
 

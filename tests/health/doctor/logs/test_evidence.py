@@ -76,7 +76,7 @@ def test_past_error_ranks_last_and_explains_nothing():
         "logs.listeners",
         "logs.refused",
     ]
-    assert "logs.refused" not in found(log)[0].why
+    assert not found(log)[0].caused_by
 
 
 @pytest.mark.parametrize(("name", "is_over"), [("api-out.log", True), ("mail-out.log", False)])
@@ -96,7 +96,7 @@ def test_only_files_of_the_same_process_end_an_error(name, is_over):
         (LOCK, server(info={"evicted_keys": "0"}), "event loop", "evict"),
         (LOCK, server(info={"evicted_keys": "9"}), "noeviction", "event loop"),
         ("ERR unknown command 'eval'", server(info={"redis_version": "7.2.0"}), "renamed", "old"),
-        ("Expecting data, but didn't receive any in 30000ms", None, "silent", "30s"),
+        ("Expecting data, but didn't receive any in 30000ms", None, "did not respond", "30s"),
     ],
 )
 def test_evidence_selects_cause_and_advice(error, target, listed, left_out):

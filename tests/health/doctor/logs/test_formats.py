@@ -16,6 +16,7 @@ import zstandard
 from sturdis.errors import UsageError
 from sturdis.health.doctor.logs import files, findings
 from sturdis.health.doctor.logs.scan import scan_all
+from tests.support.answers import screen_of
 from tests.support.running import sturdis
 
 pytestmark = pytest.mark.pure
@@ -77,7 +78,7 @@ def test_reads_mixed_encodings(encoding):
 def test_binary_data_never_passes():
     for content in (shake_128().digest(5000), bytes(99), b"up\n" * 9999 + gzip.compress(LOG)):
         assert judged(content).exit_status == 3
-        assert "no problems" not in judged(content).counts
+        assert "no problems" not in screen_of(judged(content)).lower()
     for content in (b"%PDF-1.7 text", b"REDIS0011", zipped(b"", "[Content_Types].xml")):
         with pytest.raises(UsageError):
             judged(content)
@@ -122,7 +123,7 @@ def test_exports_give_the_same_result_in_either_order(form, step):
         "logs.reset": START,
         "logs.thrown": START + 2,
     }
-    assert "name no service" not in result.found[0].why
+    assert findings.UNATTRIBUTED not in result.found[0].why
     (error,) = result.other_errors
     assert (error.signature, error.count) == ('TypeError: no "price", in order *', 2)
 

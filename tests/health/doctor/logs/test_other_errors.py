@@ -70,7 +70,7 @@ def test_reports_application_errors_by_signature(line, signature):
     result = judged(f"{HEALTHY}{line}\n")
     assert [error.signature for error in result.other_errors] == [signature]
     assert result.exit_status == 3
-    assert "no problems" not in diagnoses.text(result, verbose=False)
+    assert "no problems" not in diagnoses.text(result, verbose=False).lower()
 
 
 def test_most_frequent_errors_come_first():

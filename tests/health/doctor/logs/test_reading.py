@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from sturdis.health.doctor.logs import findings, text
 from sturdis.health.doctor.logs.scan import scan
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -118,7 +119,7 @@ def test_does_not_blame_redis_for_other_lines(log):
 
 def test_marks_errors_without_a_service_as_uncertain():
     (finding,) = judged(RESET).found
-    assert finding.why.startswith("These lines name no service")
+    assert finding.why.startswith(findings.UNATTRIBUTED)
     beside_a_database = judged(f"{RESET}\nError: connect ECONNREFUSED 10.0.0.1:5432")
     assert not beside_a_database.found
     assert "read ECONNRESET" in beside_a_database.unseen[0].reason
@@ -215,4 +216,4 @@ def test_ignores_lua_source_printed_by_node(end):
 def test_dns_advice_mentions_server_restarts():
     (finding,) = judged("Redis error: getaddrinfo ENOTFOUND cache").found
     assert "OOMKilled" in finding.do
-    assert "run sturdis doctor " in finding.do
+    assert "sturdis doctor" in commands_in(finding.do)

@@ -3,6 +3,7 @@
 import gzip
 import io
 import json
+import re
 import subprocess
 import traceback
 
@@ -137,7 +138,7 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
     with start_server(tmp_path, "--maxmemory", "100mb") as server:
         result, found = compared(server.port)
         assert result.found[0].id == "logs.readonly"
-        assert "another server" in found["logs.readonly"].why
+        assert "not connected to the master" in found["logs.readonly"].why
         assert not found["logs.oom"].is_wrong_now
         assert "persistence.appendonly" in found
         server.call_all(
@@ -150,7 +151,8 @@ def test_the_server_confirms_or_rules_out_a_cause(tmp_path):
         assert found["memory.used"].is_wrong_now
     result, found = compared(server.port)
     assert set(found) == {"logs.readonly", "logs.oom"}
-    assert "the server was not examined" in result.unseen[0].reason
+    assert result.unseen[0].ids == ("server",)
+    assert "the server was not checked" in result.unseen[0].reason
 
 
 def test_merges_log_and_server_findings(tmp_path):
@@ -222,7 +224,7 @@ def node(code: str, *flags: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("user", "cause"), [("private", "does not exist"), ("old", "switched off"), ("app", "is wrong")]
+    ("user", "cause"), [("private", "does not exist"), ("old", "is disabled"), ("app", "is wrong")]
 )
 def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
     with start_server(tmp_path) as server:
@@ -230,8 +232,7 @@ def test_acl_log_selects_the_cause_of_wrongpass(tmp_path, user, cause):
         with pytest.raises(redis.RedisError) as refused:
             redis.Redis(LOOPBACK, server.port, username=user, password="a", retry=None).ping()
         finding = examined(str(refused.value), f"redis://{LOOPBACK}:{server.port}").found[0]
-    assert cause in finding.why
-    assert " Or " not in finding.why
+    assert re.fullmatch(rf"Likely cause: .*{cause}.*", finding.why), "the only cause"
     assert "private" not in repr(finding)
 
 
@@ -251,7 +252,7 @@ def test_bull_ignores_rediss_and_the_advised_option_connects(tmp_path):
                 queue.on('error', (error) => (console.error(error), process.exit()));
                 await queue.add({{}}).then((job) => console.log(job.id), console.error)""")
 
-        assert "Bull 3 the option `redis: { tls: {} }`" in judged(add_job("")).found[0].do
+        assert "Bull 3 needs the option `redis: { tls: {} }`" in judged(add_job("")).found[0].do
         ca = f"require('fs').readFileSync('{authority.ca}')"
         assert add_job(f"tls: {{ ca: {ca}, servername: 'redis.test' }}").startswith("1\n")
 

@@ -12,33 +12,25 @@ from sturdis.health.doctor.logs.scan import scan
 from sturdis.health.verify.checks.server_errors import REFUSALS
 from sturdis.model import providers, servers
 from tests.documents import ROOT
+from tests.support.answers import logged
 
 pytestmark = pytest.mark.pure
 
 MODULES = ROOT / "tests/bullmq/node_modules"
-VALUES = {
-    "{}": "x", "{n}": "12", "{address}": "10.0.0.1:6379", "{host}": "cache", "{command}": "eval",
-    "{policy}": "allkeys-lru", "{slot}": "12", "{id}": "7", "{name}": "cache:6379",
-}  # fmt: skip
-
-
-def sample(message: kinds.Message) -> bytes:
-    line = re.sub(r"\{[a-z]*\}", lambda field: VALUES[field[0]], message.text)
-    return f"failed: {line}\n    at Job.asJSON (/bullmq/ioredis/x.js:1:1)\n".encode()
 
 
 def test_each_message_is_found_as_its_kind():
     missed = [
         message.text
         for message in kinds.messages()
-        if message.kind.id not in scan([sample(message)]).certain
+        if message.kind.id not in scan([logged(message)]).certain
     ]
     assert not missed
 
 
 def test_each_problem_has_a_cause_and_a_cure():
     for message in {message.kind.id: message for message in kinds.messages()}.values():
-        for finding in findings.judge("log", scan([sample(message)])).found:
+        for finding in findings.judge("log", scan([logged(message)])).found:
             assert all((finding.what, finding.why, finding.do)), finding.id
             assert not re.search(r"\{(?!bull)\w+\}", finding.do), finding.id
 
