@@ -86,10 +86,8 @@ def _from_source():
                 yield f"variable {node.value}"
             if verb in CLUSTER_VERBS and isinstance(node, ast.Return):
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
-            if (
-                verb in CLUSTER_VERBS
-                and getattr(getattr(node, "func", None), "attr", "") == "value"
-            ):
+            called = getattr(getattr(node, "func", None), "attr", "")
+            if verb in CLUSTER_VERBS and called in ("value", "answer"):
                 yield from (f"json-key {verb} {key}" for key in _keys(node))
     for file in PACKAGE.rglob("board.mjs"):
         routes = re.findall(r"app\.get\('(/\w*)'", file.read_text())

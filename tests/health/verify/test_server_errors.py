@@ -18,6 +18,7 @@ from sturdis.access.local import ports
 from sturdis.access.redis.client import Link
 from sturdis.errors import AccessError, SturdisError
 from sturdis.health.doctor import run
+from sturdis.health.doctor import problems
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.address import Address
 from sturdis.model.replies import text
@@ -169,7 +170,11 @@ def test_jobs_are_moved_off_a_server_whose_folder_was_deleted(tmp_path):
         asyncio.run(add(url_of(old), JOBS))
         shutil.rmtree(tmp_path / "old")
         fail_snapshot(old)
-        found = only_critical(examined(old))
+        result = examined(old)
+        critical = [one for one in result.found if one.severity is Severity.CRITICAL]
+        (problem,) = problems.grouped([one for one in critical if one.id not in OF_THE_SETUP])
+        deleted, found = problem.findings
+        assert (deleted.id, found.id) == ("persistence.folder", "ping")
         assert "no longer exists" in found.seen
         type_command(found.do, "stop-writes")
         type_command(found.do.replace("ADDRESS", f"{url_of(new)} --yes"), "migrate")

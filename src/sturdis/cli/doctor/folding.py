@@ -8,7 +8,7 @@ from sturdis.cli.shared import screen
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.judge.advice import steps
 from sturdis.health.doctor.problems import Fold, Problem
-from sturdis.model.precautions import RESTORE_FIRST
+from sturdis.model.precautions import BRING_BACK, RESTORE_FIRST, SAVE
 from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import capitalized, counted, listed
 
@@ -23,7 +23,9 @@ def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
     main = list(_entries(problem.main, answer, set(), verbose=verbose))
     if not problem.related:
         return screen.sections(*main)
-    given = {step.lower() for step in _steps(problem.first.in_brief().do)}
+    # A step that may empty the server always keeps the export before it and the restore after it.
+    own_steps = _steps(problem.first.in_brief().do)
+    given = {step.lower() for step in own_steps if not step.startswith((SAVE, BRING_BACK))}
     if problem.first.losses:
         given.add(RESTORE_FIRST.lower())
     indent = 2 * screen.INDENT

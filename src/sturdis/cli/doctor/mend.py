@@ -3,6 +3,7 @@
 from contextlib import ExitStack
 from typing import TYPE_CHECKING
 
+from sturdis import former
 from sturdis.cli.doctor import plans
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, screen
@@ -95,9 +96,9 @@ class Change(ExitStack):
         target = self._server.name if self._server else ""
         return plans.report_dry_run(self._output, target, self.plans)
 
-    def done(self, step: str) -> None:
+    def done(self, step: str, label: str = "") -> None:
         """Show and log a completed step."""
-        plans.show_done(self._output, step)
+        plans.show_done(self._output, label + step)
         self._steps.append(step)
         self._details["steps"] = self._steps
 
@@ -274,3 +275,6 @@ def _freed_text(freed: "Freed") -> str:
     elif freed.before.is_low:
         title, color = f"Nothing to delete: the memory of {freed.target} is not full", "bold"
     return screen.lines(screen.headline(title, color), screen.paragraph(usage))
+
+
+former.forward(__name__)

@@ -32,6 +32,7 @@ def show_done(output: Output, step: str) -> None:
 
 def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
     """Print that plans were only shown, and return the exit status."""
-    values = {"target": target, "dry_run": True, "changed": False, "plans": list(plans)}
-    output.answer(values, screen.DRY_RUN)
+    output.answer(
+        {"target": target, "dry_run": True, "changed": False, "plans": list(plans)}, screen.DRY_RUN
+    )
     return OK

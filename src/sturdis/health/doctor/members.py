@@ -37,7 +37,7 @@ def with_running(found: Diagnoses, group: Path, commands: Commands = PLAIN) -> D
             f"{name} is not running",
             f"no process is using {group / name}",
             "The other members are still running, but one more failure takes the deployment down.",
-            "fix the error that `sturdis up` printed. It restarts the member automatically",
+            "fix the error that the local server printed. It restarts the member automatically",
         )
         for name in members.stopped(group)
     ]
