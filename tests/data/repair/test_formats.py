@@ -33,12 +33,9 @@ def folder(path, base, increment=start_corpus.SET):
     return path
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("row", matrix.params(MULTI_PART))
-def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
-    data = tmp_path / "data"
+def base_with_a_large_value(data, program):
     settings = ("--appendonly", "yes", "--rdbcompression", "no")
-    with start_server(data, *settings, server=row.server) as server:
+    with start_server(data, *settings, server=program) as server:
         for number in range(40):
             server.call("XADD", f"events:{number}", "*", "event", "added")
             server.call("HSET", f"job:{number}", "data", "{}")
@@ -46,7 +43,16 @@ def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
         server.call("BGREWRITEAOF")
         wait_until(lambda: not (data / BASE).exists(), "a new base")
     (base,) = (data / PARTS).glob("*.rdb")
-    content = base.read_bytes()
+    return base
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("row", matrix.params(MULTI_PART))
+def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
+    # The order of keys is random. If the damaged one is first, nothing shows the others' database.
+    bases = (base_with_a_large_value(tmp_path / f"data{n}", row.server) for n in range(10))
+    base = next(base for base in bases if b"job:" in base.read_bytes().partition(b"cache")[0])
+    data, content = base.parent.parent, base.read_bytes()
     at = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
     base.write_bytes(content[:at] + bytes(SECTOR) + content[at + SECTOR :])
     plan = damaged.repair(data, row.server).plan
