@@ -94,6 +94,11 @@ def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
     ]
 
 
+def advice_steps(advice: str) -> list[str]:
+    """Return the steps of advice. Each includes its heading, and the commands below it."""
+    return re.split(rf"(?<!:)\n(?!{COMMAND_INDENT})", advice) if advice else []
+
+
 def _punctuated(prose: str, *, before_command: bool) -> str:
     if before_command and not prose.endswith((":", ".")):
         return f"{prose.rstrip(',;')}:"

@@ -9,7 +9,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.judge.advice import steps
 from sturdis.health.doctor.problems import Fold, Problem
 from sturdis.model.precautions import BRING_BACK, RESTORE_FIRST, SAVE
-from sturdis.text.pasteable import COMMAND_INDENT
+from sturdis.text.pasteable import COMMAND_INDENT, advice_steps
 from sturdis.text.units import capitalized, counted, listed
 
 QUEUES_SHOWN = 10
@@ -24,7 +24,7 @@ def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
     if not problem.related:
         return screen.sections(*main)
     # A step that may empty the server always keeps the export before it and the restore after it.
-    own_steps = _steps(problem.first.in_brief().do)
+    own_steps = advice_steps(problem.first.in_brief().do)
     given = {step.lower() for step in own_steps if not step.startswith((SAVE, BRING_BACK))}
     if problem.first.losses:
         given.add(RESTORE_FIRST.lower())
@@ -84,25 +84,25 @@ def _evidence(alike: Sequence[Diagnosis], answer: Answer) -> str:
     return "\n".join(dict.fromkeys(lines))
 
 
-def _steps(advice: str) -> list[str]:
-    """Split advice into its steps: a line of prose, with the commands below it."""
-    return re.split(rf"\n(?!{COMMAND_INDENT})", advice) if advice else []
-
-
 def _merged_steps(advices: Iterable[str], given: set[str]) -> str:
     """Return the steps of several queues. A step that only differs in its command is merged."""
     advices = list(dict.fromkeys(advices))
-    split = [[step.partition("\n") for step in _steps(advice)] for advice in advices]
+    split = [
+        [step.partition(f"\n{COMMAND_INDENT}") for step in advice_steps(advice)]
+        for advice in advices
+    ]
     prose = [[line for line, _break, _commands in own] for own in split]
     if all(lines == prose[0] for lines in prose):
         merged = [
-            "\n".join((same[0][0], *dict.fromkeys(filter(None, (step[2] for step in same)))))
+            f"\n{COMMAND_INDENT}".join(
+                (same[0][0], *dict.fromkeys(filter(None, (step[2] for step in same))))
+            )
             for same in zip(*split, strict=True)
         ]
     else:
         # A step with a command stays below the line that it belongs to, such as an error's text.
         merged, said = [], set()
-        for step in (step for advice in advices for step in _steps(advice)):
+        for step in (step for advice in advices for step in advice_steps(advice)):
             if step.lower() not in said:
                 merged.append(step)
             said.add(step.lower())

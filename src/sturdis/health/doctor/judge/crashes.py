@@ -48,7 +48,7 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
         signs.append(f"{jobs_are(waiting)} waiting")
     if unlocked := queue.after.unlocked:
         signs.append(f"{counted(len(unlocked), 'active job has', 'active jobs have')} no lock")
-    causes = ["the process runs out of memory", "a health check has the process killed"]
+    causes = ["the process runs out of memory", "the process is killed after a failed health check"]
     inspect = ""
     if history.active:
         causes.insert(0, "a job crashes the process, for example with an unhandled rejection")

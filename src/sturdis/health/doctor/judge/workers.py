@@ -444,7 +444,7 @@ def _none(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
         *([CRASH_LOOP, *_defect_causes(queue, activity)] if was_served else ()),
     ]
     fix = [
-        "check whether the worker process is running, stopped, or restarting again and again",
+        "check whether the worker process is running, stopped, or in a crash loop",
         (
             "if it is stopped, start the workers. Otherwise, check its log for crashes and "
             "connection errors"
