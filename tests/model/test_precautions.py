@@ -33,11 +33,12 @@ EXPORT = f"  sturdis queues export {TARGET} --output saved-jobs.jsonl"
 RESTORE = f"  sturdis queues restore {TARGET} saved-jobs.jsonl"
 
 DISRUPTIVE = re.compile(
-    r"\b(?:larger|paid|a|the|Premium) (?:plan|instance)\b(?!'s)|\b[Tt]ier\b|persistence (?!\.)"
-    r"|(?<!not )(?<!If )\b(?:re)?start (?:the server|Dragonfly|it) (?:with|without)"
-    r"|(?<![Nn]ot )restart the server|new container|start command|container's command"
-    r"|more memory|memory limit of(?! the process)|standby|add a replica|values of the chart|newer engine"
-    r"|(?:upgrade|update) the server|\brun (?:Redis|Valkey|redis|valkey) "
+    r"\b(?:larger|paid|a|the|your|Premium) (?:plan|instance)\b(?!'s)|\b[Tt]ier\b|persistence (?!\.)"
+    r"|(?<!not )(?<!If )\b(?:[Rr]es|[Ss])tart (?:the server|Dragonfly|it) (?:with|without)"
+    r"|(?<![Nn]ot )[Rr]estart the server|new container|start command|container's command"
+    r"|(?<!holds )more memory|memory limit (?:of(?! the process)|to)|standby|[Aa]dd a replica"
+    r"|Helm values|newer engine|(?:[Uu]pgrade|[Uu]pdate) the server"
+    r"|\b(?:[Rr]un|[Ss]witch to) (?:Redis|Valkey|redis|valkey) "
 )
 """Words for a change of plan or persistence, a restart, or a new server."""
 
@@ -142,7 +143,7 @@ def test_restore_precedes_client_restarts_on_a_new_server(error):
 def test_added_steps_get_precautions_too():
     first = precautions.saving_first(f"look\nresize {MAY_EMPTY}", COMMANDS)
     both = precautions.saving_first(f"{first}\nrestart {MAY_EMPTY}\nverify", COMMANDS)
-    steps = [f"resize {MAY_EMPTY}", f"restart {MAY_EMPTY}"]
+    steps = [f"Resize {MAY_EMPTY}", f"restart {MAY_EMPTY}"]
     assert both.split("\n") == ["look", SAVE, EXPORT, *steps, BRING_BACK, RESTORE, "verify"]
 
 

@@ -111,7 +111,8 @@ def test_explains_why_jobs_wait(tmp_path):
     assert re.search(r"(\d+) of the last \1 jobs failed", told(found, "jobs.failing").seen)
     assert "no route to the printer" in told(found, "jobs.failing").seen
     notes = {note.partition(": ")[0]: note for note in found.notes if "backup" not in note}
-    assert notes.keys() == {"bull:busy", "bull:limited"}
+    (restart,) = (note for note in notes if note.startswith("Redis restarted"))
+    assert notes.keys() == {"bull:busy", "bull:limited", restart}
     assert "busy with 1" in notes["bull:busy"]
     assert "rate limit, which expires in" in notes["bull:limited"]
     assert ids(found) == {
