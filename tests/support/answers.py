@@ -128,9 +128,9 @@ def _findings_of_logs() -> list[tuple[Diagnosis, ...]]:
     return [tuple(findings.judge("log", scan([logged(message)])).found) for message in messages]
 
 
-def with_flush_in_backup(result: Diagnoses) -> Diagnoses:
+def with_flush_in_backup(result: Diagnoses, kind: str = "flush") -> Diagnoses:
     loss = Loss(
-        time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000, point="1:2", kind="flush",
+        time_ms=int(1000 * (result.examined_at or 1e9)) - 14_000, point="1:2", kind=kind,
         queues=tuple(result.queues[:1]), jobs=18, is_certain=True, is_of_all_queues=True,
         description="a flush deleted 18 jobs", advice=f"{RESTORE} --all-queues",
     )  # fmt: skip

@@ -79,7 +79,7 @@ def restoring_first(do: str) -> str:
     """Prepend "restore first" to advice that restarts the application after a loss of jobs."""
     if BEFORE_A_RESTART in do or not _RESTARTS_CLIENTS.search(do.replace(BRING_BACK, "")):
         return do
-    return f"{RESTORE_FIRST}\n{do}"
+    return f"{RESTORE_FIRST}\n{capitalized(do)}"
 
 
 def _without_precautions(lines: list[str]) -> list[str]:

@@ -111,7 +111,7 @@ def capitalized(text: str) -> str:
 
 def listed(names: Sequence[str], most: int) -> str:
     """Join the first `most` names with commas, and add "and N more" for the rest."""
-    more = f" and {len(names) - most} more" if len(names) > most else ""
+    more = f" and {len(names) - most:,} more" if len(names) > most else ""
     return ", ".join(names[:most]) + more
 
 

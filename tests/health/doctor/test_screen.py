@@ -191,6 +191,33 @@ def test_known_bug_is_listed_long_after_the_workers_stopped():
     assert "Likely cause" not in screen
 
 
+def evicting(**live):
+    info = INFO | {
+        "evicted_keys": "450",
+        "maxmemory_policy": "allkeys-lru",
+        "uptime_in_seconds": "9",
+    }
+    seen = sight(clients=[replace(WORKER, age=8)], before=info, after=info, **live)
+    config = {**seen.server.config, "maxmemory-policy": "allkeys-lru"}
+    server = replace(
+        seen.server, info=info, config=config, queues=[], may_be_cache=True, has_spec=False
+    )
+    return run.judge_server(Spec(), replace(seen, server=server))
+
+
+def test_queue_that_was_evicted_as_a_whole_is_not_blamed_on_a_restart():
+    result = evicting()
+    assert [finding.id for finding in result.found] == ["keys.evicted"]
+    assert "start" not in screen_of(result).split("\n")[0]
+
+
+def test_eviction_is_stopped_before_jobs_are_restored():
+    result = with_flush_in_backup(evicting(), kind="del")
+    assert len(problems.grouped(result.found)) == 1
+    first, second, *_others = re.findall(r"(?m)^ +(sturdis .*)", screen_of(result))
+    assert (first.endswith("noeviction"), second) == (True, RESTORE)
+
+
 def scene():
     """Return a server with a queue without workers, a failing one and a healthy one."""
     reports = replace(IDLE, queue=Queue("bull", "reports"), counts={"waiting": 14}, events=28)

@@ -101,8 +101,17 @@ class Answer:
             if more := len(self.statuses) - count:
                 line += f", and {counted(more, 'more needs', 'more need')} attention"
             return line
-        line = self._of_losses(first.losses) if first.losses else self._title(first)
+        line = self._of_losses(first.losses) if first.losses else self._of_server(self.problems[0])
         return line + (f" (and {counted(others, 'other problem')})" if others else "")
+
+    def _of_server(self, problem: Problem) -> str:
+        current = [finding for finding in self.result.found if finding.is_wrong_now]
+        is_completing = (self.result.last_completion or math.inf) < JUST_NOW_SECONDS
+        if is_completing and all(finding.id.startswith("logs.") for finding in current):
+            return f"Jobs are completing, but the log shows a problem: {problem.first.what}"
+        # "Writes are refused" says more than the full memory that causes it.
+        refusals = (finding for finding in problem.findings if finding.id == "errors.rising")
+        return self._title(next(refusals, problem.first))
 
     def _title(self, finding: Diagnosis) -> str:
         return (
@@ -122,7 +131,8 @@ class Answer:
             when += f", {lasting(max(0, self.result.examined_at - latest.at))} ago"
         if len(losses) > 1:
             return f"{jobs} lost on {len(losses)} occasions, most recently {when}"
-        return f"{jobs} lost in {_LOSS_CAUSES.get(latest.kind, 'a bulk deletion')} {when}"
+        cause = f" in {_LOSS_CAUSES[latest.kind]}" if latest.kind in _LOSS_CAUSES else ""
+        return f"{jobs} lost{cause} {when}"
 
     def clock(self, seconds: float) -> str:
         """Return a time in UTC, with its date unless that is the day of the examination."""
@@ -177,14 +187,17 @@ class Answer:
         parts = [counted(len(self.problems), "problem") if self.problems else "no problems found"]
         if attention := len(self.statuses.keys() - self._troubled):
             parts.append(f"{counted(attention, 'queue needs', 'queues need')} attention")
+        if suspicions := {concern.status for concern in result.concerns if not concern.place}:
+            parts.append(counted(len(suspicions), "possible problem"))
         if self.warnings:
             parts.append(counted(len(self.warnings), "warning"))
         if result.unseen:
             parts.append(f"{len(result.unseen):,} unknown")
         if ignored := len(result.accepted) + len(result.accepted_unseen):
             parts.append(f"{ignored:,} ignored")
-        if not self.problems and (parts[1:] or result.concerns):
-            parts[0] = "no current problems found"
+        if not self.problems and parts[1:]:
+            # "No problems" would contradict what needs attention.
+            parts[:1] = [] if attention or suspicions else ["no current problems found"]
         target, coverage = result.target, result.coverage
         if coverage is not None and coverage.nodes > 1:
             target += f" ({coverage.nodes_searched} of {coverage.nodes} Redis Cluster masters)"
@@ -218,8 +231,10 @@ class Answer:
 
     def _row(self, state: QueueState) -> list[str]:
         place = str(state.queue)
-        if status := self.statuses.get(place):
-            status = paint(status, "red" if place in self._troubled else "yellow")
+        if any(place in loss.places for finding in self.result.found for loss in finding.losses):
+            status = paint("lost jobs", "red")
+        elif place in self.statuses:
+            status = paint(self.statuses[place], "red" if place in self._troubled else "yellow")
         else:
             status = self._default_status(state)
         counts = (state.waiting, state.active, state.delayed, state.failed)
@@ -233,8 +248,6 @@ class Answer:
             return "ignored"
         if state.is_paused:
             return "paused"
-        if any(place in loss.places for finding in self.result.found for loss in finding.losses):
-            return paint("lost jobs", "red")
         has_server_problem = any(not problem.first.queue for problem in self.problems)
         has_server_concern = any(not concern.place for concern in self.result.concerns)
         if has_server_problem or has_server_concern:

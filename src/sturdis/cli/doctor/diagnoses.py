@@ -1,13 +1,14 @@
 """Prints the result of `doctor`, as a screen or as JSON."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from sturdis import errors
 from sturdis.cli.doctor.report import log_advice, text, unseen_ids_of
 from sturdis.cli.shared.ignore import Subject
 from sturdis.cli.shared.output import Output
+from sturdis.health.doctor import problems
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, QueueState, ids_of
 from sturdis.model.ignore import unseen_ids
 
@@ -37,7 +38,7 @@ def values(result: Diagnoses) -> dict[str, object]:
         "target": result.target,
         "verdict": result.verdict,
         "jobs_now": result.jobs_now,
-        "findings": [finding_values(diagnosis) for diagnosis in result.found],
+        "findings": [finding_values(diagnosis) for diagnosis in _with_causes(result.found)],
         "unseen": [missing.reason for missing in result.unseen],
         "unseen_ids": unseen_ids_of(result.unseen),
         "accepted": [finding_values(diagnosis) for diagnosis in result.accepted],
@@ -80,6 +81,17 @@ def finding_values(diagnosis: Diagnosis) -> dict[str, object]:
         "since": diagnosis.since,
         "caused_by": diagnosis.caused_by or None,
     }
+
+
+def _with_causes(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
+    """Return the findings, each with the one under which the screen shows it."""
+    causes = {
+        finding: problem.first.id
+        for problem in problems.grouped(findings)
+        for fold in problem.related
+        for finding in fold
+    }
+    return [replace(finding, caused_by=causes.get(finding, "")) for finding in findings]
 
 
 def _queue_values(state: QueueState) -> dict[str, object]:

@@ -61,7 +61,7 @@ def _entries(
         yield screen.finding(
             alike[0].severity.value,
             alike[0].id,
-            title(alike, answer),
+            title(fold if len(by_why) == 1 else alike, answer),
             seen=_evidence(alike, answer),
             why=why,
             fix=_merged_steps((finding.do for finding in alike), given),
@@ -76,12 +76,11 @@ def _names(fold: Fold, answer: Answer) -> list[str]:
 
 
 def _evidence(alike: Sequence[Diagnosis], answer: Answer) -> str:
-    lines = []
-    for finding in alike:
-        evidence = finding.seen.removeprefix(f"{finding.place}: ")
-        is_one_of_several = finding.queue and len(_names(alike, answer)) > 1
-        lines.append(f"{answer.name(finding.place)}: {evidence}" if is_one_of_several else evidence)
-    return "\n".join(dict.fromkeys(lines))
+    observed = [(finding, finding.seen.removeprefix(f"{finding.place}: ")) for finding in alike]
+    if len(_names(alike, answer)) <= 1:
+        return "\n".join(dict.fromkeys(evidence for _finding, evidence in observed))
+    by_queue = (f"{answer.name(finding.place)}: {evidence}" for finding, evidence in observed)
+    return "\n".join(("", *dict.fromkeys(by_queue)))
 
 
 def _merged_steps(advices: Iterable[str], given: set[str]) -> str:

@@ -32,15 +32,20 @@ def text(result: Diagnoses, *, verbose: bool) -> str:
     # After a loss, the restore command must not scroll away below a table of empty queues.
     is_loss = bool(answer.problems and answer.problems[0].first.losses)
     opening = [*current[:1], answer.table()] if is_loss else [answer.table(), *current[:1]]
+    minor = [
+        screen.sections(screen.headline("Warnings"), *warnings) if warnings else "",
+        _section("Notes", folding.notes_text(other_notes, answer)),
+    ]
+    # A note then explains the first line.
+    has_suspicion = any(not concern.place for concern in result.concerns)
     return screen.sections(
         answer.headline(),
         *opening,
         *current[1:],
-        _section("Errors that Sturdis cannot explain", _gaps(in_logs)),
+        _section("Other errors in the log", _gaps(in_logs)),
         _section("Queue notes", folding.notes_text(queue_notes, answer)),
         _timeline(answer, verbose=verbose),
-        screen.sections(screen.headline("Warnings"), *warnings) if warnings else "",
-        _section("Notes", folding.notes_text(other_notes, answer)),
+        *(reversed(minor) if has_suspicion else minor),
         _section("Could not be checked", _gaps(gaps)),
         _section("Ignored", screen.lines(*_ignored(answer))),
         _section("Passed checks", screen.lines(*_passed(result)) if verbose else ""),

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
@@ -18,13 +19,14 @@ from sturdis.data.archive.stores.opening import is_bucket
 from sturdis.data.archive.stream.primary import lost_master
 from sturdis.errors import ArchiveError, SturdisError
 from sturdis.health.doctor.diagnosis import BackedUpLoss, Diagnoses, Diagnosis
+from sturdis.health.doctor.judge.advice import steps
 from sturdis.model import replies
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.expectations import Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.facts import Unseen
 from sturdis.model.manifests import Manifest
-from sturdis.model.precautions import BEFORE_A_RESTART, restoring_first
+from sturdis.model.precautions import BEFORE_A_RESTART, RESTORE_FIRST, restoring_first
 from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.spec.rules import archive_advice
@@ -132,7 +134,9 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
     """Add the findings and the notes of a backup's status."""
     if certain := [loss for loss in result.losses if loss.is_certain]:
         others = [replace(other, do=restoring_first(other.do)) for other in found.found]
-        found = replace(found, found=others).plus(_lost(certain, result.advice))
+        found = replace(found, found=others).plus(
+            _after_eviction(_lost(certain, result.advice), others)
+        )
     if result.faults:
         found = found.plus(_not_current(result.faults, result.advice))
     uncertain = [loss for loss in result.losses if not loss.is_certain]
@@ -177,12 +181,12 @@ def _no_backup(server: Reached, advice: Advice) -> str:
 
 def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
     newest = losses[::-1]
-    direct = [loss.advice for loss in newest[:SHOWN_LOSSES]]
-    if command := list_losses(advice):
-        fix = [f"restore them. This command shows a plan, and asks first:\n  {command}"]
-        fix += ("In a script, restore one loss directly:", *direct)
-    else:
-        fix = ["restore them:", *direct]
+    command = list_losses(advice)
+    asking = f". This command shows a plan, and asks first:\n  {command}" if command else ""
+    fix = [f"restore the jobs{asking}"]
+    for loss in newest[:SHOWN_LOSSES]:
+        time = datetime.fromtimestamp(loss.time_ms / 1000, UTC)
+        fix.append(f"To restore only the loss at {time:%Y-%m-%d %H:%M:%S} UTC:\n{loss.advice}")
     descriptions = [loss.description for loss in newest[:SHOWN_LOSSES]]
     if older := newest[SHOWN_LOSSES:]:
         descriptions.append(f"and {units.counted(len(older), 'earlier loss', 'earlier losses')}")
@@ -199,6 +203,15 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
         subjects=tuple(loss.subject for loss in tracked),
         losses=tracked,
     )
+
+
+def _after_eviction(lost: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
+    """Put the fix of an ongoing eviction first, since it would delete the restored jobs again."""
+    evictions = (other for other in others if other.id == "keys.evicted" and other.is_wrong_now)
+    if (eviction := next(evictions, None)) is None:
+        return lost
+    stop = eviction.do.partition(f"\n{units.capitalized(RESTORE_FIRST)}")[0]
+    return replace(lost, do=steps(stop, f"then {lost.do}"))
 
 
 def _tracked(loss: Loss) -> BackedUpLoss:

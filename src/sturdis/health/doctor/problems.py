@@ -12,8 +12,12 @@ _DAMAGED_QUEUES = (
 )  # fmt: skip
 
 RELATED: Mapping[str, tuple[str, ...]] = {
-    "keys.evicted": ("memory.policy", "logs.job_missing", *_DAMAGED_QUEUES),
+    "keys.evicted": (
+        "jobs.stalling", "logs.eviction", "logs.job_missing", "logs.lock_lost", "memory.policy",
+        "memory.used", *_DAMAGED_QUEUES,
+    ),
     "keys.type": ("scripts.failing",),
+    "logs.process_restarts": ("jobs.locked", "jobs.stalled", "jobs.stalling"),
     "memory.used": ("workers.refused",),
     "persistence.folder": ("ping", "persistence.rewrite", "persistence.write"),
     "queue.concurrency": ("jobs.overlong",),
@@ -21,16 +25,18 @@ RELATED: Mapping[str, tuple[str, ...]] = {
     "workers.busy": ("jobs.overlong", "jobs.stalled"),
     "workers.crashing": ("jobs.locked", "jobs.stalling", "schedulers.overdue"),
     "workers.none": ("jobs.locked", "jobs.stalled", "schedulers.overdue"),
-}
+}  # fmt: skip
 """For a current problem, the findings of its queue or its server that belong to it."""
 
 RELATED_TO_LOSS: Mapping[str, tuple[str, ...]] = {
     "flush": ("keys.flushed", *_DAMAGED_QUEUES),
     "restart": ("server.emptied", "persistence.appendonly", "persistence.loaded"),
     "rollback": ("persistence.appendonly", *_DAMAGED_QUEUES),
-    "eviction": ("keys.evicted", *RELATED["keys.evicted"]),
 }
 """The same for a loss that the backup holds, by its kind."""
+
+_RELATED_TO_DELETION = ("keys.evicted", *_DAMAGED_QUEUES)
+"""The same for any other loss. In the replication stream, an eviction looks like a DEL."""
 
 Fold = Sequence[Diagnosis]
 """The same finding in one or more queues."""
@@ -111,5 +117,9 @@ def _explains(cause: Diagnosis, effect: Diagnosis) -> bool:
         return effect.is_over or not cause.is_over
     if effect.is_over or not cause.is_wrong_now:
         return False
-    of_losses = (name for loss in cause.losses for name in RELATED_TO_LOSS.get(loss.kind, ()))
+    of_losses = (
+        name
+        for loss in cause.losses
+        for name in RELATED_TO_LOSS.get(loss.kind, _RELATED_TO_DELETION)
+    )
     return effect.id in (*RELATED.get(cause.id, ()), *of_losses)

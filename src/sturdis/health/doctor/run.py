@@ -90,8 +90,9 @@ def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
         *doctor_server.unseen_running(spec, facts, activity),
         *doctor_server.unseen_files(deployment.files),
     )
+    has_workers = isinstance(activity, ServerActivity) and activity.listened_to
     notes = (
-        *doctor_server.cache_notes(facts),
+        *(() if has_workers else doctor_server.cache_notes(facts)),
         *doctor_server.running_notes(activity, facts.commands),
     )
     result = Diagnoses(deployment.target, _ranked(diagnoses), _distinct(unseen), notes)

@@ -80,3 +80,16 @@ def test_unknown_error_of_the_server_is_quoted_if_it_repeats(times):
     message = "Error condition on socket for SYNC: No route to host"
     result = judged([server_line(NOW, f"# {message}")] * times)
     assert (message in screen_of(result)) == (times > 1)
+
+
+@pytest.mark.parametrize(
+    ("worker_age", "last_completion", "is_over"),
+    [(29, 1, True), (29, None, False), (29, 40, False), (500, 1, False)],
+)
+def test_failover_is_over_once_all_workers_run_on_the_master(worker_age, last_completion, is_over):
+    time = datetime.fromtimestamp(NOW - 30, UTC).isoformat()
+    line = f"{time} ReplyError: READONLY You can't write against a read only replica.\n"
+    server = ServerNow(
+        {"role": "master"}, PLAIN, NOW, worker_ages=(worker_age,), last_completion=last_completion
+    )
+    assert [finding.is_over for finding in judged([line], server).found] == [is_over]

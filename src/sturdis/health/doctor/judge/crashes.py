@@ -69,6 +69,11 @@ def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) 
     )
 
 
+def is_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
+    """Return whether there is evidence that the queue's workers exit one after another."""
+    return not activity.repeats and any(_signs(queue, activity))
+
+
 def needs_more_time(activity: ServerActivity) -> bool:
     """Return whether polling the connections for longer could reveal a crash loop."""
     for queue in activity.seen_queues:

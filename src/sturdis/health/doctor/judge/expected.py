@@ -113,12 +113,14 @@ def _with_hint(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
     if finding.id == "workers.none" and queue.expected.workers == "always":
         on_demand = option(queue.queue, "workers=on-demand")
         if queue.history is not None and queue.history.last_work is not None:
-            hint = f"If this queue's workers start on demand, pass {on_demand}"
+            hint = (
+                f"If the workers of {printable(queue.queue.name)} start on demand, pass {on_demand}"
+            )
         else:
             none = option(queue.queue, "workers=none")
             hint = (
-                f"If this queue is not meant to have workers, pass {none} (or {on_demand} if its "
-                "workers start on demand)"
+                f"If {printable(queue.queue.name)} is not meant to have workers, pass {none} (or "
+                f"{on_demand} if they start on demand)"
             )
     elif finding.id in ONLY_DELAYS and queue.expected.max_wait is None:
         hint = wait_hint(queue.queue, longest_wait(queue))

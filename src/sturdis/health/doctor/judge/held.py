@@ -49,7 +49,7 @@ def _stalled(
         return
     evidence = (
         f"{queue.name}: no lock on {len(ids)} of "
-        f"{counted(len(queue.after.active or ()), 'active job')} ({some(ids)})"
+        f"{counted(len(queue.after.active or ()), 'active job')} (IDs: {some(ids)})"
     )
     severity, why, do = _recovery(queue, activity, commands)
     causes = ["the worker stopped", "the worker lost its connection"]
@@ -133,7 +133,11 @@ def _recovery(
         show = queue_task(commands, "show", queue.queue)
         return Severity.MINOR, why, f"wait a minute, then check the queue again:\n  {show}"
     why = "Only a worker can recover stalled jobs, and no worker is connected to this queue."
-    return Severity.CRITICAL, why, "start a worker for this queue"
+    return (
+        Severity.CRITICAL,
+        why,
+        "start a worker for this queue. If the worker keeps crashing, fix the crash first",
+    )
 
 
 def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:

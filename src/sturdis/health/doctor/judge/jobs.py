@@ -292,7 +292,9 @@ def _flushed(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
     has_bullmq = any(not queue.after.is_of_bull for queue in queues)
     has_bull = bool(queues) or "cmdstat_publish" in activity.after
     is_bull = has_bull and not has_bullmq and "cmdstat_xadd" not in activity.after
-    schedules = "repeatable jobs" if is_bull else "job schedulers or repeatable jobs"
+    schedules = (
+        "repeatable jobs" if is_bull else "job schedulers (upsertJobScheduler) or repeatable jobs"
+    )
     yield Diagnosis(
         "keys.flushed",
         Severity.SERIOUS,

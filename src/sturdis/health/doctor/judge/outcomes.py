@@ -11,7 +11,7 @@ from sturdis.health.doctor.clients import library_of
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import Failures, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import DAY, FEW, HOUR, LOCK_ERRORS, History
-from sturdis.health.doctor.judge import adds, timeline
+from sturdis.health.doctor.judge import adds, crashes, timeline
 from sturdis.health.doctor.judge.advice import (
     as_history,
     jobs_are,
@@ -326,6 +326,7 @@ def _stall_facts(
         "restarted": min(stalls.values()) < uptime < max(starts, default=0) - 1,
         "survived": survived or is_steady,
         "steady": is_steady,
+        "crash_loop": crashes.is_looping(queue, activity),
         "custom_backoff": is_steady
         and any(job.custom_backoff for job in history.jobs if job.stalls),
     }

@@ -120,7 +120,7 @@ def _rate(activity: ServerActivity, word: str, count: int) -> str:
     rate = count / activity.seconds if activity.seconds else float(count)
     retries = ". Clients are retrying without a delay" if rate >= RETRY_LOOP else ""
     errors = counted(count, f"{word} error")
-    return f"{errors} in {activity.seconds:.1f}s ({rate:.0f}/s){retries}"
+    return f"{errors} in {activity.seconds:.1f}s ({rate:,.0f}/s){retries}"
 
 
 def _rising(activity: ServerActivity, commands: Commands) -> Iterator[tuple[str, Diagnosis]]:

@@ -55,7 +55,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
     """Yield a note on a recent start, or on workers that have never had a job."""
     uptime = activity.number("uptime_in_seconds")
-    if activity.repeats or activity.flushes or _is_emptied(activity):
+    if _is_explained(activity) or _is_emptied(activity):
         return
     if is_unused(activity):
         yield _unused(activity)
@@ -79,12 +79,17 @@ def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
 
 def concerns(activity: ServerActivity) -> Iterator[Concern]:
     """Yield what the first line must say about the notes of this module."""
-    if activity.repeats or activity.flushes or _is_emptied(activity):
+    if _is_explained(activity) or _is_emptied(activity):
         return
     if is_unused(activity):
         yield Concern("", "this server has never had a job, and may have lost its data")
     elif _started_under_workers(activity) and _has_lost_settings(activity):
         yield Concern("", "Redis started empty, and may have lost jobs and schedulers")
+
+
+def _is_explained(activity: ServerActivity) -> bool:
+    """Return whether another rule, or the history of `watch`, says why jobs may be missing."""
+    return activity.repeats or bool(activity.flushes) or activity.number("evicted_keys") > 0
 
 
 def is_unused(activity: ServerActivity) -> bool:
@@ -109,7 +114,7 @@ def _unused(activity: ServerActivity) -> str:
 
 def _is_emptied(activity: ServerActivity) -> bool:
     """Return whether the server is empty, and not even a `new Queue()` has run since its start."""
-    if activity.repeats or activity.flushes or not is_unused(activity):
+    if _is_explained(activity) or not is_unused(activity):
         return False
     is_refusing = any(replies.errors(activity.after, word) for word in REFUSED_WRITES)
     has_producer = any(queue.after.release for queue in activity.seen_queues)
@@ -142,6 +147,8 @@ def _started_under_workers(activity: ServerActivity) -> bool:
 def _started_empty(activity: ServerActivity) -> bool:
     info, queues = activity.after, activity.seen_queues
     if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
+        return False
+    if info.get("master_replid2", "").strip("0"):  # it was promoted, and has its master's data
         return False
     # With an append-only file, that field counts only the keys of its base.
     if info.get("aof_enabled") == "0" and "rdb_last_load_keys_loaded" in info:

@@ -28,7 +28,7 @@ from sturdis.health.doctor.judge import (
     refusals,
     transactions,
 )
-from sturdis.health.doctor.judge.advice import as_history
+from sturdis.health.doctor.judge.advice import as_history, steps
 from sturdis.health.doctor.judge.data import DataFiles
 from sturdis.health.verify import checks
 from sturdis.health.verify.checks import managed, server_errors
@@ -292,7 +292,8 @@ def _evicted(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     is_over = policy == "noeviction"
     restore = RESTORE_FIRST
     if not is_over:
-        restore = f"{stop_evictions(spec, facts)}\nDo that immediately. Then, {restore}"
+        urgent = "stop the eviction now, because every write can delete more jobs"
+        restore = steps(urgent, stop_evictions(spec, facts), restore)
     yield Diagnosis(
         "keys.evicted",
         SERIOUS if is_over else CRITICAL,
@@ -341,6 +342,8 @@ def _diagnose_running(
     if isinstance(activity, Unseen):
         yield from of_server
     else:
+        if is_cache(facts) and activity.listened_to:  # eviction may have taken whole queues
+            of_server += _evicted(spec, facts)
         if jobs.is_only_paused(activity):
             of_server = [finding for finding in of_server if finding.id != "bullmq.formats"]
         yield from refusals.with_error_rates(of_server, activity, facts.commands)

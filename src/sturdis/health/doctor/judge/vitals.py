@@ -32,8 +32,11 @@ def unusual(
 
     The findings of the `troubled` and the `failing` queues already have some of these facts.
     """
-    for errors in refusals.rising_counts(activity).values():
-        yield "", f"the server answered other clients with {errors}"
+    for word, errors in refusals.rising_counts(activity).items():
+        fact = f"the server answered other clients with {errors}"
+        if word == "ERR" and activity.risen("total_connections_received"):
+            fact += ". Before Redis 7.2, each new connection gets a harmless ERR for CLIENT SETINFO"
+        yield "", fact
     for queue in activity.seen_queues:
         facts = of_queue(
             queue, has_finding=queue.name in troubled, is_failing=queue.name in failing

@@ -307,8 +307,8 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         "The server has answered the workers' last read, and an idle worker would read again "
         f"immediately. {UNNOTICED}\n{possible(causes)}",
         steps(
-            "check whether the worker process still runs its timers. If it does, the connection "
-            "was dropped or the worker is paused",
+            "check whether the worker process still logs anything, or answers requests. If it "
+            "does, the connection was dropped or the worker is paused",
             RESTART_SAFELY,
             library_of(queue, activity).change("dead_connections"),
             _upgrade(queue, activity),

@@ -37,6 +37,8 @@ class ServerNow(Struct, frozen=True):
     has_stopped_workers: bool = False
     """Whether doctor found workers missing or refused. Other workers being connected then does
     not show that an error is over."""
+    last_completion: float | None = None
+    """Seconds since a job completed; None if none was seen."""
 
     @property
     def uptime(self) -> int | None:
@@ -142,6 +144,12 @@ def _clustered(server: ServerNow) -> Comparison | None:
     return None  # a provider's proxy may hide that it is clustered
 
 
+def _is_master(server: ServerNow) -> Comparison | None:
+    if server.info.get("role") != "master":
+        return None
+    return Comparison(f"the server is a master, {NOT_NOW}", is_over=True)
+
+
 def _version(server: ServerNow) -> Comparison | None:
     version = server.info.get("redis_version")
     return Comparison(f"the server reports version {version}") if version else None
@@ -151,6 +159,7 @@ COMPARISONS: Mapping[str, Callable[[ServerNow], Comparison | None]] = {
     "oom": _memory,
     "max_clients": _clients,
     "eviction": _eviction,
+    "made_replica": _is_master,
     "reset": _answers,
     "loading": _started,
     **dict.fromkeys(("snapshot_failed", "aof_failed", "disk_full", "save_failed"), _saving),

@@ -32,6 +32,7 @@ FACTS = {
     "no_evictions": "the server has not evicted any keys",
     "survived": "the workers stayed alive",
     "steady": "the only worker kept completing other jobs, so its event loop was not blocked",
+    "crash_loop": "one worker after another has exited",
     "custom_backoff": "the stalled jobs use a custom backoff type",
     "replaced": "the workers were restarted after the last stall",
     "no_flush": "the server has not been flushed",

@@ -58,6 +58,7 @@ def server_now(
             worker_ages=None if workers is None else ages,
             clients=frozenset(clients.named_in(libraries.lower().encode())),
             failed_logins=_failed_logins(link) if replies.errors(info, "WRONGPASS") else {},
+            last_completion=diagnoses.last_completion,
             has_stopped_workers=any(
                 finding.id in _STOPPED_WORKERS and finding.is_wrong_now
                 for finding in diagnoses.found

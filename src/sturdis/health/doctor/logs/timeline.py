@@ -40,6 +40,9 @@ RETRY_SECONDS = 60
 QUIET_SECONDS = 3600
 """Minimum time without a sporadic error before it counts as over."""
 
+FAILOVER_SECONDS = 10
+"""A worker that is still on the former master logs READONLY again within this time."""
+
 STABLE_SECONDS = 600
 """Minimum time without a crash before a crash loop counts as over."""
 
@@ -158,6 +161,10 @@ def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: Server
         and (server.uptime or 0) <= age + UPTIME_PRECISION
     ):
         return "the server started after that, and workers have connected since"
+    has_resumed = server.last_completion is not None and server.last_completion < age
+    is_quiet = age >= max(FAILOVER_SECONDS, 2 * tally.longest_pause)
+    if kind.id == "readonly" and server.info.get("role") == "master" and has_resumed and is_quiet:
+        return "all current workers connected to the master after that, and have completed jobs"
     if kind.id in BLOCKING and age >= _required_pause(kind, tally):
         return "all current workers connected after that"
     return ""

@@ -213,7 +213,7 @@ def heal_server(
     if after.state is not WriteState.TAKES and before.is_stubborn:
         if why := server.toggle(longest_hold(time.monotonic() - start)):
             raise left_off(before.target, why, commands)
-        steps.append("switched it off and on again, with writes paused")
+        steps.append("turned appendonly off and on again, with writes paused")
         done(steps[1])
         after = server.refusing()
     if after.state is not WriteState.TAKES or not server.lasts():
