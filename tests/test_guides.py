@@ -31,7 +31,9 @@ def findings(svg: str) -> list[str]:
     """Return the words of the picture's failed checks, without what depends on the machine."""
     text = html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
     failed = " ".join(re.findall(r"(?ms)^fail\[.*?(?=^\s*$|\Z)", text))
-    return re.sub(r"\b\d+[kmg]b\b|[\d.]+\s+[KM]iB(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed).split()
+    return re.sub(
+        r"\b\d+[kmg]b\b|[\d.]+\s+[KM]iB(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed
+    ).split()
 
 
 def test_the_picture_shows_what_verify_prints():

@@ -47,8 +47,8 @@ def test_only_commands_that_change_data_repeat_the_address(tmp_path):
         (tmp_path / ".env.local").write_text(f"REDIS_URL={url}")
         result = sturdis("doctor", cwd=tmp_path)
         assert ".env.local" in result.stderr
-        assert f"sturdis verify {url}" not in result.stdout
-        assert "sturdis verify" in result.stdout
+        assert f"sturdis queues show {url}" not in result.stdout
+        assert "sturdis queues show QUEUE" in result.stdout
         checks = sturdis("verify", "--json", cwd=tmp_path).stdout
         assert f"sturdis cli {url} config set maxmemory-policy noeviction" in checks
         refused = sturdis("queues", "pause", "mails", "--json", cwd=tmp_path)

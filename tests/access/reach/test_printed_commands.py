@@ -159,7 +159,7 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
 
         wait_until(lambda: "sturdis restore" in status(), "the archiver has found the loss")
         doctor = run(target, "doctor", *target.words, "--archive", store)
-        assert "before you restart the application" in event["do"]
+        assert "before you restart your application" in event["do"]
         undo, listing, *others = printed_commands(commands_last(event["do"]))
         assert printed_restore(doctor).replace("file://", "") == listing
         listed = sturdis(*shlex.split(listing)[1:], env=target.environ, cwd=target.folder).stdout
@@ -182,6 +182,8 @@ def test_commands_of_findings_results_and_errors_run(kind, tmp_path):
         target.call(QUEUE, "HSET", f"bull:{QUEUE}:meta", "paused", 1)
         target.call(QUEUE, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
         everything = ("--state", "waiting", "--export", "removed.jsonl")
+        for log in ("redis.log", "worker.log"):  # advice names these, for the user to supply
+            (target.folder / log).write_text("started\n")
         for words in (
             ("doctor",),
             ("verify",),

@@ -169,7 +169,7 @@ def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(se
         headline = sturdis("doctor", url).stdout.splitlines()[0]
     assert not result["coverage"]["complete"]
     assert "no queue" not in headline
-    assert "unknown" in headline
+    assert headline.startswith("Could not check")
 
 
 @pytest.mark.parametrize(

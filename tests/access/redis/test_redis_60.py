@@ -101,7 +101,7 @@ def test_no_script_uses_a_newer_command_or_option(redis_60, tmp_path):
     used = {(path.name, word.upper()) for path, words in words_in_scripts() for word in words}
 
     assert {"LMOVE", "ZMSCORE"} <= newer
-    assert {("change.lua", "ZSCORE"), ("jobs.py", "LPOS")} <= used
+    assert {("change.lua", "ZSCORE"), ("advice.py", "LPOS")} <= used
     assert {(file, word) for file, word in used if word in newer} == set()
 
 

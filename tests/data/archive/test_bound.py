@@ -48,7 +48,7 @@ def test_writes_are_refused_until_the_store_recovers(tmp_path):
             checks = json.loads(sturdis("verify", "--json", "--spec", str(spec), address).stdout)
             (check,) = (one for one in checks["checks"] if one["id"] == "replicas")
             assert check["verdict"] == "fail"
-            assert "the archive is too far behind" in check["seen"]
+            assert "the backup process is too far behind" in check["seen"]
             place.unlink()
             (tmp_path / "away").rename(place)
             archiver.next(Recovered)

@@ -26,6 +26,7 @@ from sturdis.model.target import ClusterRequest
 from tests.support.api_server import holding
 from tests.support.backup_sites import HOUR_MS, Exports, Stream
 from tests.support.clusters import clustered, owner
+from tests.support.examining import advised_commands
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 from tests.support.watching import waiting
@@ -70,15 +71,15 @@ def test_doctor_names_the_one_restore_first(site):
     with site.backed_up():
         findings = doctor(site, "--archive", site.address)["findings"]
     (advice,) = (finding["do"] for finding in findings if finding["id"] == "archive")
-    assert advice.splitlines()[0] == f"sturdis restore {site.store} --into {site.url}"
+    assert advised_commands(advice)[0] == f"sturdis restore {site.store} --into {site.url}"
 
 
 @only_stream
 def test_doctor_says_that_there_is_no_backup(site):
     (note,) = (note for note in doctor(site)["notes"] if "no backup" in note)
-    assert note.startswith("no backup was seen.")
-    assert "if you have one, name its store with --archive STORE" in note
-    assert "To start a backup: sturdis archive run" in note
+    assert note.startswith("no backup was detected.")
+    assert "if you have one, pass its location with --archive STORE" in note
+    assert "To start a backup, run:\n  sturdis archive run" in note
     with site.backed_up():
         assert not any("no backup" in note for note in doctor(site)["notes"])
 
@@ -93,9 +94,9 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(site):
     status = deployed.parse_status(printed.encode(), advice)
     (finding,) = with_status(Diagnoses("prod", (), ()), status).found
     assert "30 jobs of orders" in finding.seen
-    for command in finding.do.splitlines():
+    for command in advised_commands(finding.do):
         assert "--context prod" in command
-    assert "--all-queues" in finding.do.splitlines()[0]
+    assert "--all-queues" in advised_commands(finding.do)[0]
 
     refused = sturdis("archive", "status", "--json", str(site.folder / "absent")).stdout
     for content in (refused.encode(), b""):
@@ -127,11 +128,11 @@ def test_deployed_backup_is_unseen_without_exec(tmp_path):
         ({}, "sturdis apply --context there --spec redis.yaml --env stage"),
         (
             {"argocd.argoproj.io/tracking-id": "redis:apps/StatefulSet:redis/redis"},
-            "run sturdis render --spec redis.yaml, commit and push",
+            "commit and push:\n  sturdis render --spec redis.yaml",
         ),
         (
             {"meta.helm.sh/release-name": "redis"},
-            "run sturdis render --spec redis.yaml --helm, and upgrade the Helm release",
+            "upgrade the Helm release:\n  sturdis render --spec redis.yaml --helm",
         ),
     ],
 )
@@ -142,7 +143,8 @@ def test_the_note_on_backups_fits_the_tool_that_deploys(annotations, step, tmp_p
         os.environ["KUBECONFIG"] = str(kubeconfig)  # each test has an environment of its own
         with connect(ClusterRequest("there", commands=commands), Spec()) as (cluster, spec):
             (note,) = with_deployed_archive(healthy, cluster, spec, None, stateful_set).notes
-    assert note.endswith(f"set archive.store in sturdis.yaml, then {step}")
+    _problem, _, advice = note.partition("set archive.store in sturdis.yaml")
+    assert advice.endswith(step)
 
 
 @pytest.mark.slow
@@ -157,5 +159,5 @@ def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
             link.call("FLUSHALL")
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")
-        listed = sturdis(*advice.splitlines()[0].split()[1:])
+        listed = sturdis(*advised_commands(advice)[0].split()[1:])
     assert "20 jobs of bull:{mails}" in listed.stdout

@@ -204,7 +204,7 @@ def test_doctor_and_up_report_data_of_a_newer_server(name, tmp_path):
     found = observe_files.look_into(data)
     assert not found.problems
     is_readable = name == "format"  # only its version number is new
-    assert any("written by a newer server" in note for note in found.notes) != is_readable
+    assert any("written by a newer version" in note for note in found.notes) != is_readable
     assert "written by a newer server" in aof_guard.newer_base_error(data).what
 
 

@@ -151,6 +151,6 @@ def test_doctor_reports_the_record_that_it_cannot_read(header, tmp_path):
     (directory / "appendonly.aof.manifest").write_text(
         "file appendonly.aof.1.base.rdb seq 1 type b\n"
     )
-    (note,) = (note for note in observe_files.look_into(tmp_path).notes if "newer server" in note)
+    (note,) = (note for note in observe_files.look_into(tmp_path).notes if "newer version" in note)
     assert f"its format is {servers.format_of(header)}" in note
     assert "type 99" in note

@@ -363,7 +363,7 @@ def test_doctor_warns_of_disabled_default_user_and_advice_recovers_jobs(tmp_path
     with own_server(tmp_path, "off", port=port) as link:
         assert waiting(link) == 0
         add_jobs(link, 4)
-        before, _restart, after = diagnosed(link, "aof.skipped").do.partition("then restart")
+        before, _restart, after = diagnosed(link, "aof.skipped").do.partition("Restart the server")
         type_advice(before, tmp_path)
     with own_server(tmp_path, "off ~* &* +@all", port=port) as link:
         type_advice(after, tmp_path)

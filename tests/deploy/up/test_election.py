@@ -19,6 +19,7 @@ from sturdis.model.address import Address
 from tests.documents import ROOT
 from tests.promises import jobs
 from tests.support import damaged
+from tests.support.examining import advised_commands
 from tests.support.running import commands_in, error_code, program, sturdis
 from tests.support.sentinels import deployment, shell
 from tests.support.servers import LOOPBACK, wait_until
@@ -180,7 +181,7 @@ def test_reports_missing_files_of_stopped_and_running_members(data):
         (elected,) = (event for event in again.up.before if event["event"] == "elected")
         assert "no other server has data" in json.dumps(elected)
         shutil.rmtree(data / "server-3/appendonlydir")
-        advised = shlex.split(doctor(data)["member.unsaved"]["do"].partition("    ")[0])
+        advised = shlex.split(advised_commands(doctor(data)["member.unsaved"]["do"])[0])
         assert sturdis(*advised[1:]).returncode == 0
         wait_until(lambda: "member.unsaved" not in doctor(data), "the files are written again")
 

@@ -398,7 +398,7 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
         server.call_all([("SET", f"cache:{key}", "x" * 1000, "EX", 9999) for key in range(5000)])
         assert server.info("stats")["evicted_keys"] != "0"
         told = sturdis("doctor", f"redis://{LOOPBACK}:{server.port}").stdout
-    assert "make room before you change the policy" in told
+    assert "Make room before you change the policy" in told
     assert "maxmemory-policy noeviction" not in told
 
 

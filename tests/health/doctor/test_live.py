@@ -53,7 +53,7 @@ def test_error_counts_only_while_increasing(word):
     field = f"errorstat_{word}"
     told = only(sight(**risen(**{field: "count=20000"})))
     assert (told.id, told.severity) == ("errors.rising", Severity.CRITICAL)
-    assert "(10000/s). Clients are retrying without a delay" in told.seen
+    assert "(10,000/s). Clients are retrying without a delay" in told.seen
     same = healthy.INFO | {field: "count=20000"}
     assert ids(sight(before=same, after=same)) == []
     slowly = only(sight(**risen(**{field: "count=2"})))
@@ -271,7 +271,7 @@ def test_only_a_worker_can_recover_a_stalled_job():
     assert only(sight(queues=queue(stalled), clients=[WORKER])).severity is Severity.MINOR
     alone = only(sight(queues=queue(stalled)))
     assert (alone.id, alone.severity) == ("jobs.stalled", Severity.CRITICAL)
-    assert "no lock on 1 of 1 active job (4)" in alone.seen
+    assert "no lock on 1 of 1 active job (IDs: 4)" in alone.seen
 
 
 @pytest.mark.parametrize(

@@ -194,6 +194,7 @@ def test_known_bug_is_listed_long_after_the_workers_stopped():
 def evicting(**live):
     info = INFO | {
         "evicted_keys": "450",
+        "maxmemory": "268435456",
         "maxmemory_policy": "allkeys-lru",
         "uptime_in_seconds": "9",
     }
@@ -202,6 +203,7 @@ def evicting(**live):
     server = replace(
         seen.server, info=info, config=config, queues=[], may_be_cache=True, has_spec=False
     )
+    server = replace(server, sample=replace(server.sample, total=400))
     return run.judge_server(Spec(), replace(seen, server=server))
 
 

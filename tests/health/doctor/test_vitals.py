@@ -118,7 +118,11 @@ def test_a_standstill_is_ok_only_if_its_worker_runs_and_jobs_take_that_long(work
 def test_workers_that_came_after_the_last_stall_decide_no_cause():
     history = History(failed=[Job("1", started=70, finished=70, stalls=2, error=STALLED)])
     finding = only(sight(queues=queue(FAILED, history=history), clients=[replace(WORKER, age=60)]))
-    causes = "the previous workers were killed during a job, or a job blocked their event loop"
+    causes = (
+        "Possible causes:\n"
+        "- the previous workers were killed during a job\n"
+        "- a job blocked the event loop of the previous workers"
+    )
     assert causes in finding.in_brief().why
 
 

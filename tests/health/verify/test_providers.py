@@ -185,14 +185,14 @@ def test_advice_fits_the_provider(server, key):
         proxy.info |= {"maxmemory_policy": "volatile-lru", "aof_enabled": "0"}
         proxy.info |= {"connected_slaves": "0", "maxclients": "1"}
         found = observed(proxy, key)
-    assert f"\n{provider.no_eviction}\n" in f"\n{found['memory.policy'].do}\n"
+    assert f"\n{provider.no_eviction}\n".lower() in f"\n{found['memory.policy'].do}\n".lower()
     assert found["clients"].verdict is Verdict.FAIL
     durability = found["persistence.appendonly"]
     if provider.persistence == "built in":
         assert durability.verdict is Verdict.NOT_APPLICABLE
     else:
         assert durability.verdict is Verdict.FAIL
-        assert provider.more_durable in durability.do.split("\n")
+        assert provider.more_durable.lower() in durability.do.lower().split("\n")
     advice = "\n".join(one.do for one in found.values())
     for words in ("redis.conf", "appendonly yes", *(f"cli {one}" for one in provider.refuses)):
         assert words not in advice

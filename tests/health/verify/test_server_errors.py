@@ -17,8 +17,7 @@ from bullmq import Worker
 from sturdis.access.local import ports
 from sturdis.access.redis.client import Link
 from sturdis.errors import AccessError, SturdisError
-from sturdis.health.doctor import run
-from sturdis.health.doctor import problems
+from sturdis.health.doctor import problems, run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.model.address import Address
 from sturdis.model.replies import text

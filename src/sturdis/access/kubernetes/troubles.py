@@ -31,7 +31,7 @@ DO = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
 
 REPAIR_GUIDE = "see docs/repair.md#on-kubernetes"
 
-REPAIR_IN_SCRIPTS = re.compile(r"\w+ repair \(docs/repair\.md,? on Kubernetes\)")
+REPAIR_IN_SCRIPTS = re.compile(r"\w+ repair \(\S+\.md,? on Kubernetes\)")
 """How the pod's scripts refer to the repair. It would be taken for a command with arguments."""
 
 OFFLINE_IN_SCRIPTS = re.compile(
