@@ -37,6 +37,10 @@ RESTORED = ("lost", "unknown", "interrupted")
 """The fates of the jobs that are restored."""
 
 
+_OF_HELD_JOB = {"name": "name", "data": "data", "opts": "opts", "pk": "parentKey", "pd": "parent"}
+"""The fields in which BullMQ stores a job that it holds back, and their names in a job's hash."""
+
+
 class Policy(Struct, frozen=True):
     """The user's choices about doubtful jobs."""
 
@@ -103,6 +107,27 @@ def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
     if job.state in FINISHED and never_expires:
         job = replace(job, deduplication=())
     return job
+
+
+def held_back(job: JobLine) -> JobLine | None:
+    """Return the job that `keepLastIfActive` holds back until this one has finished, if any.
+
+    BullMQ adds it when a worker finishes the job. If a restore fails the job, it must do the same.
+    """
+    words = job.deduplication[2:]
+    stored = dict(zip(words[::2], words[1::2], strict=True))
+    if not stored:
+        return None
+    fields = {name: stored[key] for key, name in _OF_HELD_JOB.items() if key in stored}
+    # Its id and timestamp must be the same in every restore, so that it is restored only once.
+    fields["timestamp"] = job.fields.get("processedOn") or job.fields["timestamp"]
+    fields |= {"delay": "0", "priority": "0", "deid": job.deduplication[0]}
+    return JobLine(
+        format=job.format, file=job.file, reason=job.reason, major=job.major,
+        prefix=job.prefix, queue=job.queue, db=job.db,
+        id=stored.get("jid") or f"{job.id}-next", state="waiting", place="", fields=fields,
+        deduplication=[job.deduplication[0], "-1"],
+    )  # fmt: skip
 
 
 def as_failed(job: JobLine, reason: str, time_ms: int) -> JobLine:

@@ -37,14 +37,21 @@ def run(
     metrics: tuple[str, int] | None,
     full_every: float | None = None,
     beat: Beat | None = None,
+    listener: Callable[[object], None] = lambda _notice: None,
     **options: Any,
 ) -> None:
     """Export a server until a signal comes.
 
-    `metrics` is the host and port to serve them at, and `options` are those of `Exporter`.
+    `metrics` is the host and port to serve them at. `listener` gets each notice after it is
+    printed, and `options` are those of `Exporter`.
     """
     store, server = open_store(address), at_address(target, reads_only=True)
-    stop, notify = threading.Event(), _printing(output)
+    stop, show = threading.Event(), _printing(output)
+
+    def notify(notice: Notice) -> None:
+        show(notice)
+        listener(notice)
+
     exporter = Exporter(
         server, store, notify, every=every, full_every=full_every, adopt=adopt,
         maintenance=maintenance, **options,

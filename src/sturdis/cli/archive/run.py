@@ -1,6 +1,7 @@
 """`sturdis archive run`: the archiver."""
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -70,6 +71,12 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
     metavar="URL",
     help="Ping this URL regularly while the backup is current. Also accepts @FILE (default: "
     f"${HEARTBEAT_VARIABLE}).",
+)
+@click.option(
+    "--auto-restore",
+    is_flag=True,
+    help="Restore the jobs automatically if the server loses them in a restart or failover. Jobs "
+    "that were active run again. Requires a Redis user that may write the queues.",
 )
 @expect_option
 @click.option(
@@ -160,15 +167,28 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
         options["every"] = THRIFTY_SECONDS
     options["beat"] = _beat(options.pop("heartbeat"))
     options["expect"] = checked(output, options["expect"])
-    if not exports and _follow_if_possible(output, source, maintenance, options):
-        return
-    from sturdis.cli.archive import exports as archive_exports
+    with _restoring(output, source, policy.server, is_on=options.pop("auto_restore")) as listener:
+        options["listener"] = listener
+        if not exports and _follow_if_possible(output, source, maintenance, options):
+            return
+        from sturdis.cli.archive import exports as archive_exports
 
-    archive_exports.run(
-        output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
-        maintenance=maintenance, metrics=metrics, full_every=full_every, thrifty=thrifty,
-        beat=options["beat"], expect=options["expect"],
-    )  # fmt: skip
+        archive_exports.run(
+            output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
+            maintenance=maintenance, metrics=metrics, full_every=full_every, thrifty=thrifty,
+            beat=options["beat"], expect=options["expect"], listener=listener,
+        )  # fmt: skip
+
+
+def _restoring(
+    output: Output, source: Source, program: str | None, *, is_on: bool
+) -> AbstractContextManager[Callable[[object], None]]:
+    """Return the context of `--auto-restore`, whose value takes the backup's notices."""
+    if not is_on:
+        return nullcontext(lambda _notice: None)
+    from sturdis.cli.archive import auto_restore
+
+    return auto_restore.running(output, source.server(output, "run"), source.store, program)
 
 
 def _beat(typed: str | None) -> "Beat | None":
@@ -223,6 +243,7 @@ def _follow(
     sentinel: str | None,
     beat: "Beat | None",
     expect: Sequence[str],
+    listener: Callable[[object], None],
 ) -> None:
     import threading
 
@@ -236,7 +257,7 @@ def _follow(
         )
     stop = threading.Event()
     request, store = source.server(output, "run"), source.store
-    notify = _printing(output, every)
+    notify = _printing(output, every, listener)
     with signals.stopping(stop):
         if serve is None:
             run.run(
@@ -253,7 +274,9 @@ def _follow(
             )  # fmt: skip
 
 
-def _printing(output: Output, every: float) -> "Callable[[Notice], None]":
+def _printing(
+    output: Output, every: float, listener: Callable[[object], None]
+) -> "Callable[[Notice], None]":
     """Return a function that prints notices, and the costs once the server is followed."""
     from sturdis.cli.archive.notices import cost_lines, cost_values, printing
     from sturdis.data.archive import cost
@@ -264,6 +287,7 @@ def _printing(output: Output, every: float) -> "Callable[[Notice], None]":
     def notify(notice: "Notice") -> None:
         nonlocal has_begun
         show(notice)
+        listener(notice)
         if isinstance(notice, Followed) and not has_begun:
             has_begun, estimate = True, cost.of_stream(every)
             values = {"event": "archive-cost", **cost_values(estimate)}
@@ -277,7 +301,7 @@ NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full
 
 EXCLUDES = {
     "exports": ("serve",),
-    "serve": ("adopt", "snapshot_every", "no_snapshots", "server", "heartbeat"),
+    "serve": ("adopt", "snapshot_every", "no_snapshots", "server", "heartbeat", "auto_restore"),
     "no_snapshots": ("keep", "snapshot_every", "server"),
 }
 """Maps an option to the options that it makes ineffective."""

@@ -15,10 +15,13 @@ from sturdis.access.reach.reached import Reached
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.faults import Fault
 from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.losses import CameBack, short_id
 from sturdis.data.archive.prune import Expired
+from sturdis.data.archive.restores import Stuck
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.data.archive.stream.loss.deletions import Event
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.expectations import EMPTYING
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import shell_command
@@ -55,6 +58,20 @@ class Loss(Struct, frozen=True, kw_only=True):
     """The commands that undo it or accept it."""
     is_quiet: bool = False
     """Whether it is ordinary use, which only a restore lists."""
+    parts: "tuple[Loss, ...]" = ()
+    """For an eviction that was recorded as several losses, those losses, the oldest first."""
+    noticed_ms: int = 0
+    """For a restart, when the backup first saw the server without the jobs."""
+    came_back: CameBack = ""
+
+    @property
+    def short_id(self) -> str:
+        """The ID that is shown in lists, and that `--loss` takes."""
+        return short_id(self.point)
+
+    def has_id(self, typed: str) -> bool:
+        """Return whether a `--loss` value selects this loss."""
+        return any(typed in (part.short_id, part.id) for part in self.parts or (self,))
 
     @property
     def id(self) -> str:
@@ -85,12 +102,19 @@ class Status(Struct, frozen=True, kw_only=True):
     """For a restore, the bulk deletions that raise no alarm but can be undone, the oldest first."""
     stored_until_ms: int | None = None
     """All jobs that the server got before this time are stored; None if that was not measured."""
+    auto_restores: Sequence[AutoRestore] = ()
+    """What `--auto-restore` did after the last restarts, the oldest first."""
+    stuck: Sequence[Stuck] = ()
+    """The parents and schedulers that restores have left stuck; empty without a server."""
+    stuck_problems: Sequence[tuple[str, str]] = ()
+    """The same as problems, each with its fix."""
 
     @property
     def problems(self) -> list[str]:
-        """Every reason why the check fails: the faults, and the certain losses."""
+        """Every reason why the check fails: the faults, the certain losses, and stuck jobs."""
         losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
-        return [*(fault.message for fault in self.faults), *losses]
+        stuck = (f"{problem}: {fix}" for problem, fix in self.stuck_problems)
+        return [*(fault.message for fault in self.faults), *losses, *stuck]
 
     def habits(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""
@@ -184,6 +208,9 @@ class Backup(Protocol):
 
     def ranges(self) -> Ranges:
         """Return the times that can be restored."""
+
+    def last_stored_ms(self) -> int:
+        """Return when the newest write or export was stored; 0 if there is none."""
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """Read each restore point in full. `tell` gets the parts read so far and their total."""

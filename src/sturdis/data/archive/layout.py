@@ -47,6 +47,9 @@ DAMAGED = "damaged.json"
 ARCHIVER = "archiver.json.zst"
 """Name of the lease object: which archiver writes to the store, and on which schedule."""
 
+RESTORES = "restores/"
+"""Key prefix of the records of automatic restores, and of the jobs that restores left stuck."""
+
 CLOCK_STEPS = "clock/"
 """Key prefix of the empty objects that record when the archiver's clock was set back."""
 

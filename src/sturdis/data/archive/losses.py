@@ -22,7 +22,7 @@ from sturdis.model.bullmq.queues import Queue, named
 from sturdis.model.bullmq.text import to_text
 from sturdis.model.commands import PLAIN
 from sturdis.text import units
-from sturdis.text.invocation import sturdis
+from sturdis.text.invocation import pod_namespace, sturdis
 from sturdis.text.logs import Logger
 
 logger = Logger(__name__)
@@ -39,6 +39,12 @@ OF_ONE_QUEUE: tuple[Cause, ...] = ("obliterate", "drain", "del")
 """The causes of loss that affect only one queue, unlike a flush or a restart."""
 
 Verdict = Literal["lost", "intact", "unknown"]
+
+CameBack = Literal["empty", "older", ""]
+"""What a server had after a restart or a failover: none of its jobs, or an earlier state of them.
+
+It is empty if neither is certain, for example because a queue may have been deleted meanwhile.
+"""
 
 
 class Marks(Struct, omit_defaults=True):
@@ -175,6 +181,7 @@ class Loss(Struct):
     unknown: str = ""
     """Why it is uncertain whether jobs were lost; empty if they certainly were."""
     is_partly_accepted: bool = False
+    came_back: CameBack = ""
 
     @property
     def offset(self) -> int:
@@ -318,6 +325,17 @@ def _verdict(
     return "unknown", "no older data is left, but all jobs may have run"
 
 
+def came_back(queues: Iterable[Comparison], *, is_same_history: bool) -> CameBack:
+    """Return what the server had after a gap in the backup, given all its earlier queues."""
+    comparisons = [*queues]
+    if is_same_history or any(queue.was_drained for queue in comparisons):
+        return ""
+    # A deleted queue keeps no job, and another server has none of this one's jobs.
+    if any(queue.went_back and queue.survivors for queue in comparisons):
+        return "older"
+    return "" if any(queue.survivors or queue.went_on for queue in comparisons) else "empty"
+
+
 def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
     """Return the lost queues that a user names; a name without a prefix means any prefix.
 
@@ -371,16 +389,39 @@ def digest(*words: object) -> str:
     return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
 
 
+def short_id(point: str) -> str:
+    """Return the ID of the loss that follows a restore point."""
+    return digest(point)[:8]
+
+
 def advice(
     store: str, point: str, target: str, only: Sequence[Queue] = (), options: Sequence[str] = ()
 ) -> str:
-    """Return the commands that restore the jobs of all queues or `only` some, or give them up.
+    """Return the commands that restore a loss, or acknowledge it.
 
-    `options` are those with which `target` is reached.
+    `options` are those with which `target` is reached, and `only` are the queues of a loss that
+    does not cover all.
     """
-    restore = restore_command(store, only, (target, *options), (point, "--only"))
-    accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
+    restore = loss_command(store, point, only, (target, *options))
+    if _runs_in_cluster(target):
+        accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
+    else:
+        accept = PLAIN.sturdis("archive", "accept", store, "--loss", short_id(point))
     return alternatives(restore, accept)
+
+
+def loss_command(
+    store: str, point: str, only: Sequence[Queue], into: Sequence[str], more: Sequence[str] = ()
+) -> str:
+    """Return the command that restores one loss. `into` is the target with its options."""
+    if _runs_in_cluster(into[0]):
+        return restore_command(store, only, into, (point, "--only", *more))
+    return PLAIN.sturdis("restore", store, "--into", *into, "--loss", short_id(point), *more)
+
+
+def _runs_in_cluster(target: str) -> bool:
+    """Such a command needs the user's version and the image's, and either may lack `--loss`."""
+    return not target or bool(pod_namespace())
 
 
 def restore_command(

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from sturdis.access.local import clock
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
@@ -145,7 +146,9 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
         found = found.plus(
             notes=[f"jobs may have been lost: {newest.description}\nFor details, run:\n  {command}"]
         )
-    notes = (*result.notes, *result.habits())
+    recent = (record for record in result.auto_restores if record.is_recent(clock.now_ms()))
+    notes = (*result.notes, *result.habits(), *(record.summary for record in recent))
+    found = replace(found, auto_restores=result.auto_restores)
     return found.plus(notes=[f"backup: {note}" for note in notes])
 
 

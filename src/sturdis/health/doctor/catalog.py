@@ -209,6 +209,8 @@ _OF_WATCH = {
     "archiver.lost": Entry(),
     "jobs.lost": Entry(),
     "jobs.name_failing": Entry(Trait.FAILS_JOBS),
+    "jobs.not_restored": Entry(),
+    "jobs.restored": Entry(),
     "producer.stopped": Entry(),
     "replica.lost": Entry(),
     "schedulers.gone": Entry(),

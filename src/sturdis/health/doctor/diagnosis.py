@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from sturdis import errors
 from sturdis.health.doctor.catalog import CATALOG, Trait, ids_with
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import PLAIN, Commands
@@ -238,6 +239,8 @@ class Diagnoses(Struct, frozen=True):
     """The server's time when it was examined, in seconds since the epoch."""
     has_logs: bool = False
     """Whether a log was read too."""
+    auto_restores: Sequence[AutoRestore] = ()
+    """What the backup process did after the last restarts of the server."""
 
     def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
         """Return a copy with further problems, each at its rank, and further notes."""

@@ -23,7 +23,7 @@ from sturdis.health.doctor.run import doctor
 from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
-from sturdis.health.watch.judge import counters, events, ids, tracking, visibility
+from sturdis.health.watch.judge import auto_restores, counters, events, ids, tracking, visibility
 from sturdis.health.watch.notices import Notice, is_alarm, urgency
 from sturdis.health.watch.notify.delivery import Destination, Webhook
 from sturdis.health.watch.notify.dispatch import Deployment, Dispatcher
@@ -293,6 +293,11 @@ class Watcher(AbstractContextManager["Watcher"]):
             notice = events.worth_telling(event, round_.at, state.events, change.jobs)
             all_events.append(notice or Notice("event", round_.at, event))
             notices += [notice] if notice else []
+        records = round_.diagnoses.auto_restores
+        for notice in auto_restores.unsent(records, state.events, round_.at, commands):
+            if not self._is_accepted(notice.finding):
+                all_events.append(notice)
+                notices.append(notice)
         state.events = [*state.events, *notices][-EVENTS_KEPT:]
         has_sent_flush = any(sent.finding.id == events.FLUSHED for sent in state.events)
         state.sight, missed, round_ = visibility.compare(

@@ -25,6 +25,15 @@ local function finish(reply)
   return failure and redis.error_reply(failure) or reply
 end
 
+-- If only a job's hash is deleted, its id stays in the queue. BullMQ then creates a stub: a new hash
+-- that records the job's progress, but has none of its content.
+local function is_stub(id)
+  local live = redis.pcall("HMGET", base .. id, "timestamp", "name", "data", "opts",
+    "processedOn", "delay", "defa", "stc", "stalledCounter")
+  if live.err or live[1] or live[2] or live[3] or live[4] then return false end
+  return (live[5] or live[6] or live[7] or live[8] or live[9]) ~= false
+end
+
 -- In the history, a job that would run is `restored`, or on its way deep into the wait list: `staged`
 -- (it has its hash), then `merging TOKEN` (it is in the new list of merge.lua). That list
 -- replaces the old one in the same step that records TOKEN, which restores all its jobs at once.

@@ -43,7 +43,12 @@ Action = Literal["head", "tail", "search", "stage", "note"]
 
 _NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
 
-_COARSE = {"unscored": "present", "renamed": "present", "unmarked": "before"}
+_COARSE = {
+    "childless": "present",
+    "renamed": "present",
+    "unmarked": "before",
+    "unscored": "present",
+}
 
 
 class SavedJob(Struct, frozen=True):
@@ -96,7 +101,7 @@ class Entry(Struct, frozen=True):
     """The job's line, with any new ids for itself, its parent and its children."""
     saved_id: str
     stamp: str = ""
-    """For an orphaned hash, its timestamps when it was inspected; otherwise empty."""
+    """For an orphaned hash, its timestamps when it was inspected. Also one of `stuck.KINDS`."""
     has_not_run: bool = False
     """Whether it is known not to have run, although the server did not record its removal."""
 
@@ -187,6 +192,10 @@ class Destination(Struct, frozen=True):
             raise error
         return reply
 
+    def require_permissions(self) -> None:
+        """Fail unless the user may write the queue's keys. Changes nothing."""
+        self.run("restore_queue", "plan permissions")
+
     def wait_list(self) -> str:
         """Return the key that waiting jobs belong in."""
         return self._run_jobs("check", ())[0]
@@ -200,6 +209,7 @@ class Destination(Struct, frozen=True):
     def inspect(self, entries: Sequence[Entry]) -> Sequence[str]:
         """Return verdicts like `check`, plus these more detailed ones.
 
+        - `childless`: it waits for children, but its set of children is gone.
         - `duplicate`: another job has its deduplication id.
         - `renamed`: it exists as ID-TIMESTAMP.
         - `unmarked`: the server knows its file, but has no record of its removal.

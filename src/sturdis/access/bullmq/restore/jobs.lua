@@ -1,7 +1,7 @@
 -- Restores a batch of jobs. If the server refuses a command, the jobs that are in no state yet are taken back.
 -- ARGV: the action; the time in ms; whether to ignore the history; then for each job: its id, timestamp,
 -- name, mark (if it would run again) and file; its deduplication id and when that ends. Unless the action
--- is `check` there follow: its `stamp`, if it was found in no state; the key of its state; its place, a
+-- is `check` there follow: its `stamp`, if it was found in no state or stuck; the key of its state; its place, a
 -- score or the id of the job ahead; its priority; the number of its keys, and for each the suffix, the
 -- number of strings, and these.
 -- The action says how jobs enter the wait list: at its `head`; not yet (`stage`); else after the job ahead.
@@ -54,6 +54,11 @@ local function is_duplicate(job)
   return (tonumber(live[1]) or 0) < job.ends
 end
 
+-- A parent whose set of children was deleted is never released, since no child finds itself in it.
+local function is_childless(id)
+  return call("ZSCORE", base .. "waiting-children", id) and call("EXISTS", base .. id .. ":dependencies") == 0
+end
+
 local taken = {}
 local function judge(job)
   local id, seen = job.id, job.seen
@@ -61,6 +66,8 @@ local function judge(job)
   local is_there, is_used = is_same(id, job)
   if is_there then
     if seen == "staged" then return "staged" end
+    if (is_plan or job.stamp == "childless") and is_childless(id) then return "childless" end
+    if job.stamp == "spent" and call("HEXISTS", base .. id, "finishedOn") == 1 then return "stub" end
     local stamp = (is_plan or job.stamp ~= "") and stamp_of(id)
     if not stamp then return "present" end
     if not is_plan then return stamp == job.stamp and "unplaced" or "present" end
@@ -79,7 +86,9 @@ local function judge(job)
   if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
     return "duplicate"
   end
-  return (is_used or call("EXISTS", base .. id) == 1) and "conflict" or "back"
+  if not is_used and call("EXISTS", base .. id) == 0 then return "back" end
+  if not is_stub(id) then return "conflict" end
+  return is_plan and "back" or "stub"
 end
 
 -- Further jobs are recognised as the same again, unless another job has taken that place.
@@ -122,9 +131,22 @@ end
 
 -- A child may have ended meanwhile: its parent then gets what BullMQ would have given it.
 -- Returns `pending`, `ended`, or `release` if the parent goes on without its other children.
-local function await(parent, child)
-  local job, fields = base .. parent.id, {"finishedOn", "returnvalue", "failedReason", "parent", "parentKey"}
+-- `results` has the return values of the children that are known to have completed.
+local function await(parent, child, results)
+  local job = base .. parent.id
+  local fields = {"finishedOn", "returnvalue", "failedReason", "parent", "parentKey", "timestamp"}
   local live = may("EXISTS", child) and redis.pcall("HMGET", child, unpack(fields)) or {}
+  if not live[6] then  -- it is gone, or only a stub
+    live = {}
+    -- A child records its outcome under the parent's keys even if the parent's hash is gone.
+    for _, part in ipairs({":processed", ":failed"}) do
+      local outcome = part == ":processed" and results[child] or call("HGET", job .. part, child)
+      if outcome then
+        write("HSET", job .. part, child, outcome)
+        return "ended"
+      end
+    end
+  end
   if live[1] and live[2] then
     write("HSET", job .. ":processed", child, live[2])
     return "ended"
@@ -146,6 +168,41 @@ local function await(parent, child)
   return "pending"
 end
 
+local function results_in(keys)
+  local results = {}
+  for _, key in ipairs(keys) do
+    for at = key.first, key.name == ":processed" and key.last or 0, 2 do results[ARGV[at]] = ARGV[at + 1] end
+  end
+  return results
+end
+
+-- Gives a parent that is still waiting the results that were deleted from it.
+local function add_results(job, keys)
+  local hash = base .. job.id
+  if not call("ZSCORE", base .. "waiting-children", job.id) or not is_same(job.id, job) then return end
+  for child, result in pairs(results_in(keys)) do
+    local is_known = call("HEXISTS", hash .. ":processed", child) + call("SISMEMBER", hash .. ":dependencies", child)
+    if is_known == 0 then write("HSET", hash .. ":processed", child, result) end
+  end
+end
+
+local unlisted = {}
+
+-- Takes an id out of the state in which a deletion has left it, so that it is not in two.
+local function clear_states(id)
+  local is_scored = false
+  for _, part in ipairs(SORTED) do
+    if call("ZSCORE", base .. part, id) then
+      is_scored = true
+      write("ZREM", base .. part, id)
+    end
+  end
+  if is_scored then return end
+  write("LREM", base .. "active", 0, id)
+  write("LREM", list, 0, id)
+  unlisted[id] = true
+end
+
 -- Writes the keys of a job, and returns whether it is a parent that has nothing left to wait for.
 local function write_keys(job, keys)
   local hash, outcomes = base .. job.id, nil
@@ -159,14 +216,17 @@ local function write_keys(job, keys)
       expire(job.id, key.first, key.last)
     elseif key.name == ":dependencies" then
       outcomes = {}
-      for at = key.first, key.last do outcomes[await(job, ARGV[at])] = true end
+      local results = results_in(keys)
+      for at = key.first, key.last do outcomes[await(job, ARGV[at], results)] = true end
     elseif key.name == ":unsuccessful" then
       for at = key.first, key.last, 2 do write("ZADD", hash .. key.name, ARGV[at + 1], ARGV[at]) end
     elseif key.name ~= "" then
       write_all(parts[key.name][2], hash .. key.name, ARGV, key.first, key.last)
     end
   end
-  write_all("HSET", hash, ARGV, keys[1].first, keys[1].last)  -- last, so a job that exists is whole
+  if job.is_new then  -- last, so a job that exists is whole
+    write_all("HSET", hash, ARGV, keys[1].first, keys[1].last)
+  end
   return outcomes and (outcomes.release or not outcomes.pending)
 end
 
@@ -222,7 +282,7 @@ end
 local function enqueue(job)
   if action == "head" then
     write("LPUSH", list, job.id)
-  elseif job.place ~= "" and call("LPOS", list, job.place) then
+  elseif job.place ~= "" and not unlisted[job.place] and call("LPOS", list, job.place) then
     write("LINSERT", list, "BEFORE", job.place, job.id)
   else
     write("RPUSH", list, job.id)  -- the job ahead is gone, so this one is next
@@ -234,15 +294,25 @@ local function restore(job)
   job.stamp, job.part, job.place, job.priority = take(), take(), take(), tonumber(take())
   local keys, is_blocked = take_keys(job.id)
   local verdict = judge(job)
-  if verdict == "back" and is_blocked then return "conflict" end
+  job.is_new = verdict == "back" or verdict == "stub"
+  if job.is_new and is_blocked then return "conflict" end
   if verdict == "duplicate" then set_mark(job, "replaced") end
-  -- Its children are put back once, so a later restore must not bring it back without them.
-  if verdict == "present" and job.part == "waiting-children" then set_mark(job, "restored") end
-  local returns = verdict == "back" or verdict == "staged" or verdict == "unplaced"
-  if not returns or action == "note" then return verdict end
+  if verdict == "present" and job.part == "waiting-children" then
+    -- Its children are put back once, so a later restore must not bring it back without them.
+    set_mark(job, "restored")
+    add_results(job, keys)
+  end
+  local needs_keys = job.is_new or verdict == "childless"
+  if not (needs_keys or verdict == "staged" or verdict == "unplaced") then return verdict end
+  if action == "note" then return "back" end
 
-  job.is_new = verdict == "back"
-  local is_released = job.is_new and write_keys(job, keys) or verdict == "unplaced" and adopt(job, keys[1])
+  if verdict == "stub" then  -- without its lock, a worker that has the stub cannot finish the job
+    write("DEL", base .. job.id, base .. job.id .. ":lock")
+  end
+  if verdict == "stub" or needs_keys and call("ZSCORE", base .. "waiting-children", job.id) then
+    clear_states(job.id)
+  end
+  local is_released = needs_keys and write_keys(job, keys) or verdict == "unplaced" and adopt(job, keys[1])
   if is_released and job.part == "waiting-children" then
     job.part, job.place = "wait", ""
     if job.priority > 0 and not is_bull and release ~= 3 then

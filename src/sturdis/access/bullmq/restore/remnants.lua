@@ -14,7 +14,8 @@ local actions = {}
 -- The job's hash was deleted, but a list still names it: it would be there twice.
 function actions.unlist()
   local id, list = take(), base .. take()
-  if call("EXISTS", base .. id) == 0 and is_listed(list, id) then write("LREM", list, -1, id) end
+  local is_deleted = call("EXISTS", base .. id) == 0 or is_stub(id)
+  if is_deleted and is_listed(list, id) then write("LREM", list, -1, id) end
   return "done"
 end
 

@@ -7,6 +7,18 @@ local function raise(counter, value)
   return is_lower
 end
 
+-- Fails unless this user may write what a restore writes.
+if action == "permissions" then
+  local key = base .. "sturdis:spare"
+  local failure = missing_rights({
+    {"HSET", key, "", ""}, {"SET", key, ""}, {"SADD", key, ""}, {"ZADD", key, 0, ""}, {"ZREM", key, ""},
+    {"LPUSH", key, ""}, {"RPUSH", key, ""}, {"LINSERT", key, "BEFORE", "", ""}, {"LSET", key, 0, ""},
+    {"LREM", key, 1, ""}, {"RENAME", key, key}, {"EXPIRE", key, 1}, {"PEXPIRE", key, 1},
+    {"PERSIST", key}, {"DEL", key},
+  })
+  return failure and redis.error_reply(failure) or 0
+end
+
 -- ARGV: the last id, the last priority counter, whether it was paused, then the fields of `meta`.
 if action == "settings" then
   local is_anew = raise("id", take()) or call("EXISTS", base .. "id") == 0
@@ -31,8 +43,13 @@ local function restore_scheduler()
   local id, due, size = take(), take(), tonumber(take())
   local key, first = base .. "repeat:" .. id, cursor + 1
   cursor = cursor + size
-  if call("ZSCORE", base .. "repeat", id) then return false end
-  if call("EXISTS", key) == 0 then write_all("HSET", key, ARGV, first, cursor) end
+  local score, has_name = call("ZSCORE", base .. "repeat", id), false
+  for at = first, cursor, 2 do has_name = has_name or ARGV[at] == "name" end
+  -- If its template was deleted, BullMQ writes a counter there, and then fails to add the next job.
+  local lacks_template = has_name and redis.pcall("HEXISTS", key, "name") == 0
+  if score and not lacks_template then return false end
+  if lacks_template or call("EXISTS", key) == 0 then write_all("HSET", key, ARGV, first, cursor) end
+  if score and call("EXISTS", key .. ":" .. score) == 1 then return true end  -- it has a next job
   write("ZADD", base .. "repeat", due, id)  -- last: with this it counts as present
   return true
 end

@@ -23,10 +23,11 @@ from sturdis.access.bullmq.export_format import (
     WHOLE,
     JobLine,
     QueuePart,
+    SchedulerLine,
     to_bytes,
 )
 from sturdis.access.bullmq.lists import ListWalk
-from sturdis.access.bullmq.restore import evidence
+from sturdis.access.bullmq.restore import evidence, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
 from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
 from sturdis.access.bullmq.restore_file import Saved, queue_of
@@ -63,7 +64,7 @@ CREATE INDEX ids ON jobs (queue, id);
 """The columns that need explaining.
 
 - `is_doubted`: the file or the server says that the job may never have been removed.
-- `details`: the rest of the `unscored` verdict from jobs.lua.
+- `details`: the rest of the `unscored` verdict from jobs.lua, or one of `stuck.KINDS`.
 - `list`, `position`: the list that holds the job's id, and the index from its head.
 """
 
@@ -122,6 +123,8 @@ class Survey:
         """The offsets of the lines that are not jobs."""
         self.renames = Renames()
         """The new ids by which `entry` refers to parents, children and the job ahead."""
+        self._results: dict[int, list[str]] = {}
+        """By a parent's offset, its children that completed and are gone, each with its result."""
 
     def rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
         """Yield the columns of the jobs that meet a condition."""
@@ -156,7 +159,11 @@ class Survey:
         job = self.renames.apply(saved)
         stamp = ""
         job = replace(job, id=Conflict.of(saved).new_id if is_renamed else saved.id)
-        if verdict == "unplaced":
+        if results := self._results.get(offset):
+            job = replace(job, processed=[*job.processed, *results])
+        if details in stuck.KINDS:
+            stamp = details
+        elif verdict == "unplaced":
             job = _in_live_state(job, details) or job
             stamp = details.split()[0]
         return Entry(job, saved.id, stamp, has_not_run=bool(is_doubted))
@@ -173,7 +180,38 @@ class Survey:
             if any(self.rows("1", "queue = ? LIMIT 1", number)):
                 self._find_unplaced(number, are_lists_whole=self._walk_lists(number, destination))
                 self._resolve_doubts(number, destination)
+        self._find_spent_jobs()
         self._resolve_repeats()
+        self._find_results()
+
+    def _find_spent_jobs(self) -> None:
+        """Select the next jobs that ran while their schedulers were missing, to run them again."""
+        condition = f"queue = ? AND id = ? AND verdict = 'present' AND state NOT IN {FINISHED}"
+        for line in self.other_lines():
+            if isinstance(line, SchedulerLine):
+                queue = queue_of(line)
+                number = self.queues.index(queue)
+                rows = [(number, job) for job in stuck.spent_jobs(self.targets[queue], line)]
+                self.update(f"verdict = 'unplaced', details = '{stuck.SPENT}'", condition, rows)
+
+    def _find_results(self) -> None:
+        """Look up the children that completed, and were removed, while their parents were gone."""
+        completions = stuck.Completions()
+        for offset in self.offsets(f"is_parent AND {RETURNING}"):
+            parent = self.job(offset)
+            queue = queue_of(parent)
+            children = [child for child in parent.dependencies if not self._has(queue.db, child)]
+            if results := completions.results(self.targets[queue], parent, children):
+                self._results[offset] = results
+
+    def _has(self, db: int | None, key: str) -> bool:
+        """Return whether the job with this key is in the file, and may be restored from it."""
+        condition = "queue = ? AND id = ? AND verdict NOT IN ('present', 'before', 'kept')"
+        return any(
+            any(self.rows("1", condition, number, to_bytes(key.removeprefix(queue.key("")))))
+            for number, queue in enumerate(self.queues)
+            if queue.db == db and key.startswith(queue.key(""))
+        )
 
     def _jobs(self) -> Iterator[tuple[int, JobLine]]:
         for offset, line in restore_file.lines(self.path):
@@ -214,6 +252,9 @@ class Survey:
         job = entry.line
         queue = self.queues[number]
         verdict, _space, details = reply.partition(" ")
+        if verdict == stuck.CHILDLESS:
+            knows_children = job.reason == WHOLE and stuck.knows_children(job)
+            verdict, details = ("unplaced", verdict) if knows_children else ("present", "")
         is_kept = offset < self.saved.kept_at.get((queue, to_bytes(entry.saved_id)), 0)
         is_doubted = is_kept or verdict == "unmarked"
         is_gone = verdict in ("back", "unmarked")

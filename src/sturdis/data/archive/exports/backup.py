@@ -14,7 +14,9 @@ from msgspec.structs import replace
 from sturdis.access.local import clock, signals
 from sturdis.access.reach.reached import Reached
 from sturdis.access.reach.server import at_address
+from sturdis.data.archive import evictions
 from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.after_restores import with_restores
 from sturdis.data.archive.exports import inventory, records, storage
 from sturdis.data.archive.exports.ledger.lag import REASONS
 from sturdis.data.archive.exports.records import Record
@@ -65,11 +67,11 @@ class ExportsBackup:
         ]
         values = {"export": export, "losses": status.held, "unstored": lags}
         quiet = (self._loss(loss, advice) for loss in status.quiet)
-        return Status(
+        result = Status(
             summary=[*_summary(status, advice, has_server=server is not None)],
             proof=status.proof,
             faults=status.faults,
-            losses=[self._loss(loss, advice) for loss in status.held],
+            losses=evictions.joined(self._loss(loss, advice) for loss in status.held),
             notes=status.notes,
             suspected=self._suspected(status.lacking, advice) if status.lacking else None,
             quiet=[replace(loss, description=QUIET, is_quiet=True) for loss in quiet],
@@ -77,6 +79,7 @@ class ExportsBackup:
             advice=advice,
             values=msgspec.to_builtins(values | {"chain": None, "behind": None}),
         )
+        return with_restores(result, self.store, server)
 
     def _loss(self, loss: records.Loss, advice: Advice) -> Loss:
         return Loss(
@@ -89,6 +92,8 @@ class ExportsBackup:
             is_of_all_queues=loss.is_major and not loss.is_partly_accepted,
             description=str(loss),
             advice=inventory.advice(loss, self.store, advice.target, advice.options),
+            noticed_ms=loss.noticed_ms,
+            came_back=loss.came_back,
         )
 
     def _suspected(self, lacking: records.Loss, advice: Advice) -> Loss:
@@ -107,6 +112,10 @@ class ExportsBackup:
     def ranges(self) -> Ranges:
         """See `Backup.ranges`."""
         return Ranges(exports=storage.listing(self.store).times)
+
+    def last_stored_ms(self) -> int:
+        """See `Backup.last_stored_ms`."""
+        return inventory.status(self.store).reported_ms
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """See `Backup.verify`. An export is a single object, so no progress is reported."""

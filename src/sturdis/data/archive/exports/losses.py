@@ -6,16 +6,19 @@ from msgspec.structs import replace
 
 from sturdis.access.bullmq import events, history
 from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueuePart, SchedulerLine
+from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import ask
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
+from sturdis.data.archive.exports.ledger.partial import is_stub
 from sturdis.data.archive.exports.live import Paired
 from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record, event_order
 from sturdis.data.archive.losses import MARKS, Marks
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.changes import ended
+from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import FINISHED, Queue
 from sturdis.model.bullmq.text import to_bytes
 
@@ -101,6 +104,8 @@ class _Check:
             self._link = link
             self._queue = queue
         self._batch: list[JobLine | SchedulerLine] = []
+        self._scheduled: dict[bytes, JobLine] = {}
+        """The unfinished jobs of schedulers, which come before the schedulers in a file."""
         self._marks = Marks()
         self._restored: set[tuple[bytes, int]] | None = None
         self._ran: frozenset[bytes] = frozenset()
@@ -113,6 +118,8 @@ class _Check:
             and not losses.scheduler_of(to_bytes(line.id))
         ):
             self._batch.append(line)
+        elif isinstance(line, JobLine) and not line.doubt and line.state not in FINISHED:
+            self._scheduled[to_bytes(line.id)] = line
         if len(self._batch) >= AT_ONCE:
             self._check_batch()
 
@@ -130,14 +137,29 @@ class _Check:
         jobs = [line for line in batch if isinstance(line, JobLine)]
         finished = [job for job in jobs if job.state in (*FINISHED, ORPHANED)]
         unfinished = [job for job in jobs if job.state not in (*FINISHED, ORPHANED)]
-        schedulers = [to_bytes(line.id) for line in batch if isinstance(line, SchedulerLine)]
+        schedulers = [line for line in batch if isinstance(line, SchedulerLine)]
         with keyspace.selected(link, queue.db):
-            scores = ask(link, [("ZSCORE", queue.key("repeat"), name) for name in schedulers])
-            self.lacks_one |= None in scores or bool(self._missing_jobs(unfinished))
+            due_times = stuck.due_times(link, queue, schedulers)
+            unfinished += self._next_jobs(schedulers, due_times)
+            self.lacks_one |= None in due_times or bool(self._missing_jobs(unfinished))
             self._had_finished |= bool(finished)
             self._is_any_back |= bool(unfinished)
             if not self._is_any_back:
                 self._is_any_back = len(self._missing_jobs(finished)) < len(finished)
+
+    def _next_jobs(
+        self, schedulers: Sequence[SchedulerLine], due_times: Sequence[int | None]
+    ) -> Iterator[JobLine]:
+        """Yield the lost jobs that the schedulers on the server still point to."""
+        for scheduler, due in zip(schedulers, due_times, strict=True):
+            ids = next_job_ids(to_bytes(scheduler.id), due) if due else ()
+            yield from filter(None, map(self._scheduled.get, ids))
+
+    def _without_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
+        """Drop the jobs that a worker ran without their data."""
+        fields = [("HMGET", self._queue.key(job), "timestamp", "processedOn") for job in jobs]
+        hashes = zip(jobs, ask(self._link, fields), strict=True)
+        return {job for job, values in hashes if not is_stub(values)}
 
     def _missing_jobs(self, lines: Sequence[JobLine]) -> list[tuple[bytes, bytes]]:
         if not lines:
@@ -145,7 +167,9 @@ class _Check:
         restored = self._read_history(lines[0].file)
         jobs = [(to_bytes(line.id), to_bytes(line.fields["timestamp"])) for line in lines]
         marked = {job: (job[0], int(job[1]) if job[1].isdigit() else 0) for job in jobs}
-        jobs = [job for job in jobs if marked[job] not in restored and job[0] not in self._ran]
+        jobs = [job for job in jobs if marked[job] not in restored]
+        ran = self._without_stubs([job for job, _timestamp in jobs if job in self._ran])
+        jobs = [job for job in jobs if job[0] not in ran]
         staged = [job for job in jobs if marked[job] in self._marks.staged]
         for new_id in (False, True):
             keys = (self._queue.key(b"-".join(job) if new_id else job[0]) for job in jobs)

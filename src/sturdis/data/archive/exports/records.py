@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from msgspec import Struct
 
 from sturdis.data.archive import layout, losses
+from sturdis.data.archive.losses import CameBack
 from sturdis.data.archive.pairing import Server
 from sturdis.model import formats
 from sturdis.model.bullmq import events
@@ -111,6 +112,7 @@ class Loss(Struct, frozen=True):
     """The queues that raise no alarm: their jobs had failed, or went in the course of work."""
     file: str = ""
     """The id of the file with its jobs, which a restore records on the server."""
+    came_back: CameBack = ""
 
     def __str__(self) -> str:
         names = units.listed([queue.short for queue in self.queues], 5)

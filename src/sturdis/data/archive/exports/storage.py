@@ -50,7 +50,10 @@ def require_usable(store: Store) -> Listing:
     objects = Listing.of(store.objects())
     if EXPORTS_MARKER in objects.sizes:
         return _readable(store, objects)
-    own_prefixes = (f"{stores.PROBE}-", *((FOLDER, layout.PROOFS) if objects.times else ()))
+    own_prefixes = (
+        f"{stores.PROBE}-",
+        *((FOLDER, layout.PROOFS, layout.RESTORES) if objects.times else ()),
+    )
     if foreign := [
         name for name in objects.sizes if not (name in _LEFTOVERS or name.startswith(own_prefixes))
     ]:

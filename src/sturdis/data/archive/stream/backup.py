@@ -14,8 +14,9 @@ from sturdis.access.local import clock
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
-from sturdis.data.archive import lease, run, segments
+from sturdis.data.archive import evictions, lease, run, segments
 from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.after_restores import with_restores
 from sturdis.data.archive.interface import (
     QUIET,
     Accepted,
@@ -42,7 +43,7 @@ from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
 from sturdis.model.facts import Unseen
 from sturdis.text import units
 
-KINDS = {"flushall": "flush", "flushdb": "flush", "del": "deletion or eviction"}
+KINDS = {"flushall": "flush", "flushdb": "flush", "del": evictions.IN_STREAM}
 """The kinds of loss that are not named after their command."""
 
 QUIET_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
@@ -76,11 +77,11 @@ class StreamBackup:
                 if use == "restore":
                     deleted = self._quiet(status, server, link)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
-        return Status(
+        result = Status(
             summary=[*_summary(status, advice, has_server=server is not None)],
             proof=status.proof,
             faults=status.faults,
-            losses=[as_loss(shrinkage, advice) for shrinkage in status.losses],
+            losses=evictions.joined(as_loss(loss, advice) for loss in status.losses),
             notes=status.notes,
             advice=advice,
             values=msgspec.to_builtins(values),
@@ -88,6 +89,7 @@ class StreamBackup:
             quiet=[_as_quiet(loss) for loss in deleted],
             stored_until_ms=compared_ms if status.behind == 0 else None,
         )
+        return with_restores(result, self.store, server)
 
     def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
         """Return the last deletions that raise no alarm, and have not been undone."""
@@ -110,6 +112,11 @@ class StreamBackup:
         """See `Backup.ranges`."""
         chains = segments.chains(self.store)
         return Ranges(chains=[inventory.describe(self.store, chain) for chain in chains])
+
+    def last_stored_ms(self) -> int:
+        """See `Backup.last_stored_ms`."""
+        chains = [chain for chain in segments.chains(self.store) if chain.snapshots]
+        return inventory.describe(self.store, chains[-1]).end_ms if chains else 0
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """See `Backup.verify`."""
@@ -180,6 +187,8 @@ def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
         is_of_all_queues=not (shrinkage.is_partly_accepted or shrinkage.cause in OF_ONE_QUEUE),
         description=str(shrinkage),
         advice=shrinkage.advice(advice.store, advice.target, advice.options),
+        noticed_ms=Chain(shrinkage.chain, (), ()).begun_ms if shrinkage.cause == "restart" else 0,
+        came_back=shrinkage.came_back,
     )
 
 

@@ -99,6 +99,17 @@ class Chooser:
         kind = wanted.kind if isinstance(wanted, plan.BeforeAccident) else "flush"
         return _choice(self._single("" if isinstance(wanted, plan.Latest) else kind))
 
+    def choose_eviction(self, period: range) -> Choice:
+        """Choose the evictions that were noticed in a period, and have not been acknowledged."""
+        evictions = [
+            accident
+            for accident in self._candidates(None, is_searching=False)
+            if accident.kind == "eviction"
+            and accident.noticed_ms in period
+            and not accident.is_accepted
+        ]
+        return _choice(Selection(evictions))
+
     def part_of(self, loss: Loss) -> Part:
         """Return the file of an open loss, with the queues that are still missing."""
         for accident in self._candidates(loss.export_ms, is_searching=False):

@@ -26,14 +26,14 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.restore import survey
+from sturdis.access.bullmq.restore import stuck, survey
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import Destination
 from sturdis.access.bullmq.restore_file import queue_of
 from sturdis.access.bullmq.spill import spill
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link, ask
+from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
 from sturdis.data.archive.exports.records import QueueState, Record
@@ -223,6 +223,7 @@ class _Comparison:
         """
         self._by_priority: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
+        self._held_back: list[JobLine] = []
         self._file = ""
 
     def write(self, source: Path, path: Path) -> None:
@@ -232,6 +233,7 @@ class _Comparison:
         self._compare_schedulers()
         with ExportFile(path, Source(), self._file, OTHER_TMPDIR) as file:
             file.write(filter(None, (self._line_to_restore(*pair) for pair in self._lines(source))))
+            file.write(self._held_back)
             file.finish()
 
     def _compare(self, source: Path) -> None:
@@ -279,10 +281,10 @@ class _Comparison:
             member = to_bytes(scheduler)
             due = int(float(line.next))
             with keyspace.selected(link := self._masters.link_of(outcome.queue), outcome.queue.db):
-                (score,) = ask(link, [("ZSCORE", outcome.queue.key("repeat"), member)])
-            if isinstance(score, bytes):
+                (score,) = stuck.due_times(link, outcome.queue, [line])
+            if score is not None:
                 # The scheduler exists. It needs the saved job only if it has not moved on.
-                is_needed = float(score) == due
+                is_needed = score == due
             elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
                 # This part does not decide about it.
                 is_needed = False
@@ -292,7 +294,7 @@ class _Comparison:
                 outcome.removed_schedulers.append(scheduler)
             else:
                 is_needed = True
-            if isinstance(score, bytes) or not is_needed:
+            if score is not None or not is_needed:
                 del self._schedulers[name, scheduler]
             for job in layout.next_job_ids(member, due):
                 self._next_jobs[name, to_text(job)] = is_needed
@@ -338,6 +340,9 @@ class _Comparison:
         fate = rules.fate_of(job_facts, self._options.policy)
         outcome = self._outcomes[name]
         outcome.count(job.id, fate)
+        if fate == "interrupted" and (held := rules.held_back(job)):
+            outcome.held_back += 1
+            self._held_back.append(held)
         if fate in rules.RESTORED:
             job = rules.returning(job, fate, self._events[name].evidence.now_ms)
             outcome.files.add(job.file)
@@ -374,10 +379,10 @@ class _Comparison:
         if is_needed_by_scheduler is False:
             return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job
 
-        job = rules.with_results(job, dict(self._results(name, job)))
         if self._part.record.accident:
             job_facts, as_seen = self._judge_lost(job, last, verdict)
         else:
+            job = rules.with_results(job, dict(self._results(name, job)))
             evidence = queue_events.evidence
             # Retention leaves no hash behind, so it cannot explain this job.
             if verdict == "unplaced":

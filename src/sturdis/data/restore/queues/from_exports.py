@@ -62,7 +62,10 @@ class ExportsSource:
             scratch = FolderStore(str(folder))
             chooser = choice.Chooser(store, link, request.queues, scratch, request.sentinels)
             with encryption.searching(unopened):
-                chosen = chooser.choose(request.wanted, only=request.only)
+                if request.eviction:
+                    chosen = chooser.choose_eviction(request.eviction)
+                else:
+                    chosen = chooser.choose(request.wanted, only=request.only)
             outcomes = exports.find(store, chosen.parts, link, path, request.options)
         records = [part.record for part in chosen.parts if part.restores(request.options.policy)]
         return Found(

@@ -100,12 +100,14 @@ class StreamSource:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
             undo_request = stream.UndoRequest(
-                request.store, since, queues, policy, server, only, db
+                request.store, since, queues, policy, server, only, db, request.eviction
             )
             return stream.find(undo_request, path, tell, unarchived_server)
 
         result, earlier, wanted = None, list[Event](), request.wanted
-        if not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
+        if request.eviction:
+            result = undo(AtTime(request.eviction.start), only=False)
+        elif not isinstance(wanted, Latest | BeforeFlush | BeforeAccident):
             since = points.resolve(store, chains, wanted).point
             assert isinstance(since, AtTime | AtOffset)  # noqa: S101  nothing else can be typed
             if unopened and isinstance(since, AtTime):

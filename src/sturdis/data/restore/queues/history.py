@@ -11,6 +11,8 @@ import math
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+from msgspec.structs import replace
+
 from sturdis.access.bullmq.export_format import (
     LISTED,
     ORPHANED,
@@ -48,6 +50,8 @@ _MERGE = b"sturdis:merge:"
 _BULL = 2
 """The `major` of Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
+_PARTS_OF_PARENT = (b"dependencies", b"processed")
+
 _NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
 
 
@@ -69,6 +73,8 @@ class History:
         """The lost jobs that were still to run, by deduplication id."""
         self._schedulers: dict[bytes, Scheduler] = {}
         self.lost_schedulers: dict[bytes, Scheduler] = {}
+        self.lost_templates: dict[bytes, Scheduler] = {}
+        """The schedulers that still exist, but whose hash with the job's template was deleted."""
         self.removed_schedulers: set[bytes] = set()
         self._settings: dict[str, str] = {}
         self._was_paused = False
@@ -97,6 +103,12 @@ class History:
     def has_lost(self) -> bool:
         """Whether a job or scheduler is lost, and has not come back so far."""
         return bool(self.lost_schedulers) or any(loss.fate == "lost" for loss in self.losses)
+
+    def jobs_of_stopped_schedulers(self) -> list[Loss]:
+        """Return the next jobs that outlived their schedulers, as they were at that time."""
+        stopped = (self.lost_templates | self.lost_schedulers).values()
+        next_jobs = filter(None, (scheduler.next_job for scheduler in stopped))
+        return [loss for loss in next_jobs if loss.job.id not in self._losses_by_id]
 
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
         """Reset the state to an export's lines, each given with a reference. Keeps the losses."""
@@ -227,6 +239,14 @@ class History:
         for _db, name, words in writes:  # a job's deduplication key is set before its hash
             if name in (b"SET", b"PEXPIREAT") and words[1].startswith(b"de:"):
                 self._write_deduplication(name, words)
+            elif name in _HASH_WRITES and words[1].startswith(b"dn:"):
+                self._hold_back(words)
+
+    def _hold_back(self, words: Words) -> None:
+        """Record the job that `keepLastIfActive` stores behind an active one."""
+        owner, _expires = self._deduplication.get(b"de:" + words[1][3:], (b"", b""))
+        if job := self.jobs.get(owner):
+            job.writes += ((b"HSET", b"dn", *words[2:]),)
 
     def _write_deduplication(self, name: bytes, words: Words) -> None:
         key = words[1]
@@ -263,6 +283,8 @@ class History:
         self.keep_unwritable(self._unwritable - keys, is_loss=fate == "lost")
         self._lose_jobs(kind, deleted, keys, fate, time_ms)
 
+        if kind == "del" and fate == "lost":
+            self._keep_schedulers(keys, time_ms)
         schedulers = [*self._schedulers] if b"repeat" in keys else _removed_schedulers(writes)
         for name in schedulers:
             self._lose_scheduler(name, fate)
@@ -294,12 +316,37 @@ class History:
             orphans = [job for job in self.jobs.values() if job.state in states]
         elif kind == "drain":
             orphans = self._trimmed_with(gone)
+        if kind == "del" and fate == "lost":
+            orphans += (job for job in self._parents_without_parts(deleted) if job not in orphans)
         for job in orphans:
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=True)
             self._lose(job, loss)
             self.jobs[job.id] = Job(
                 job.id, job.timestamp, undoes=loss, deduplication_id=job.deduplication_id
             )
+
+    def _parents_without_parts(self, deleted: Sequence[bytes]) -> list[Job]:
+        """Return the waiting parents whose set of children, or whose results, were deleted."""
+        parts = (suffix.rpartition(b":") for suffix in deleted)
+        owners = {owner for owner, _colon, part in parts if part in _PARTS_OF_PARENT}
+        jobs = filter(None, map(self.jobs.get, sorted(owners)))
+        return [job for job in jobs if job.state == "waiting-children"]
+
+    def _keep_schedulers(self, keys: set[bytes], time_ms: int) -> None:
+        """Save the templates and next jobs of the schedulers that a deletion of keys stops."""
+        for name, scheduler in self._schedulers.items():
+            loses_template = layout.SCHEDULED + name in keys
+            if not scheduler.next or not (loses_template or b"repeat" in keys):
+                continue
+            ids = layout.next_job_ids(name, int(float(scheduler.next)))
+            for job in filter(None, map(self.jobs.get, ids)):
+                if job.state and job.state not in FINISHED:
+                    as_it_was = replace(job)
+                    scheduler.next_job = Loss(
+                        as_it_was, "lost", time_ms, was_locked=False, has_hash=True
+                    )
+            if loses_template:
+                self.lost_templates[name] = replace(scheduler, fields=dict(scheduler.fields))
 
     def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
         """Return the waiting jobs of schedulers that a drain has cut from the list.
@@ -327,8 +374,9 @@ class History:
     def _lose_scheduler(self, name: bytes, fate: Fate) -> None:
         if (scheduler := self._schedulers.pop(name, None)) is None or not scheduler.next:
             return
+        without_template = self.lost_templates.pop(name, None)
         if fate == "lost":
-            self.lost_schedulers[name] = scheduler
+            self.lost_schedulers[name] = without_template or scheduler
         else:
             if fate == "removed":
                 self.removed_schedulers.add(name)
@@ -447,6 +495,8 @@ class History:
             scheduler = self._schedulers.get(suffix.removeprefix(layout.SCHEDULED))
             if scheduler:
                 update_hash(scheduler.fields, name, words)
+            if b"name" in names:
+                self.lost_templates.pop(suffix.removeprefix(layout.SCHEDULED), None)
 
     def _create(self, name: bytes, timestamp: bytes) -> Job:
         self._highest_rank += 1

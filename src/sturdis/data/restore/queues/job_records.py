@@ -57,6 +57,8 @@ class Scheduler(Struct):
 
     next: bytes = b""
     fields: dict[str, str] = field(default_factory=dict)
+    next_job: Loss | None = None
+    """For a lost scheduler, its next job at that time. If that runs, it adds no successor."""
 
 
 def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:

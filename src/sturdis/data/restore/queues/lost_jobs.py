@@ -31,6 +31,10 @@ Load = Callable[[int], QueuePart]
 """Returns the exported line for a reference that was passed to `History.begin`."""
 
 
+_NO_JOB = JobLine(format=WHOLE_FORMAT, prefix="", queue="", state="", id="", fields={}, place="")
+"""The content of a job before its first write."""
+
+
 class LostJobs:
     """Decides which of a queue's lost jobs are restored, and builds their export lines."""
 
@@ -39,10 +43,12 @@ class LostJobs:
         self.history = history
         self._policy = policy
         wanted = ("lost", "added again") if policy.new_ids else ("lost",)
-        self._newest = {loss.job.id: loss for loss in history.losses if loss.fate in wanted}
+        losses = [*history.losses, *history.jobs_of_stopped_schedulers()]
+        self._newest = {loss.job.id: loss for loss in losses if loss.fate in wanted}
+        self._schedulers = history.lost_templates | history.lost_schedulers
         self._next_jobs = {
             job
-            for name, scheduler in history.lost_schedulers.items()
+            for name, scheduler in self._schedulers.items()
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
         self.outcome = Outcome(queue, major=history.major)
@@ -51,7 +57,7 @@ class LostJobs:
         self.restored: list[Loss] = []
         self.reused: list[Loss] = []
         """Left out, since the application has added the same work again."""
-        for loss in history.losses:
+        for loss in losses:
             fate = self.fate_of(loss)
             self.outcome.count(to_text(loss.job.id), fate)
             if fate in rules.RESTORED:
@@ -63,7 +69,7 @@ class LostJobs:
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to restore for this queue."""
-        return not (self.restored or self.history.lost_schedulers or self.history.lost_settings)
+        return not (self.restored or self._schedulers or self.history.lost_settings)
 
     def fate_of(self, loss: Loss) -> rules.Fate:
         """Decide whether a lost job is restored, and if not, why."""
@@ -83,21 +89,31 @@ class LostJobs:
         """Return whether a job was active when it was lost, and is restored as failed."""
         return loss.job.state == "active" and self.fate_of(loss) == "interrupted"
 
+    def awaited_children(self, load: Load) -> Iterator[str]:
+        """Yield the keys of the children that the restored jobs were waiting for."""
+        for loss in self.restored:
+            if loss.job.state == "waiting-children":
+                saved = None if loss.job.source is None else load(loss.job.source)
+                line = saved if isinstance(saved, JobLine) else _NO_JOB
+                yield from _with_writes(line, loss.job).dependencies
+
     def lines(self, load: Load, file: str) -> Iterator[QueuePart]:
         """Yield the lines of an export named `file`, with children before their parents."""
         history = self.history
         queue = self.queue
         common: dict[str, Any] = {"format": WHOLE_FORMAT, "file": file, "reason": WHOLE}
         common |= {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
-        empty = JobLine(state="", id="", fields={}, place="", **common)
         ahead = self._jobs_ahead()
         self.outcome.files.add(file)
         for loss in sorted(self.restored, key=_file_order):
-            saved = empty if loss.job.source is None else load(loss.job.source)
-            line = _with_writes(saved if isinstance(saved, JobLine) else empty, loss.job)
+            saved = _NO_JOB if loss.job.source is None else load(loss.job.source)
+            line = _with_writes(saved if isinstance(saved, JobLine) else _NO_JOB, loss.job)
             line = replace(line, id=self._id(loss), major=history.major, **common)
             yield self._placed(line, loss, ahead)
-        for name, scheduler in history.lost_schedulers.items():
+            if self.is_interrupted(loss) and (held := rules.held_back(line)):
+                self.outcome.held_back += 1
+                yield held
+        for name, scheduler in self._schedulers.items():
             values = {
                 "id": to_text(name),
                 "next": to_text(scheduler.next),
@@ -172,6 +188,10 @@ def _with_writes(line: JobLine, job: Job) -> JobLine:
     for words in job.writes:
         if words[1] == b"de":
             deduplication = [*map(to_text, words[2:])]
+        elif words[1] == b"dn":
+            deduplication = (
+                [deduplication[0], "-1", *map(to_text, words[2:])] if deduplication else []
+            )
         elif words[1] == b"logs":
             logs = _update_list(logs, words)
         else:

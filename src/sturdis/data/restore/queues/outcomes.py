@@ -70,6 +70,8 @@ class Request(Struct, frozen=True):
     """Whether an archive of the stream has all that the live server has written."""
     sentinels: Sentinels | None = None
     """Those of the live server, which identify it after a failover."""
+    eviction: range | None = None
+    """If set, only the evictions in this period are undone. Its times are Unix milliseconds."""
 
 
 class Outcome(Struct):
@@ -94,6 +96,8 @@ class Outcome(Struct):
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0
     """How many restored jobs have a deduplication id. A finished duplicate would go unseen."""
+    held_back: int = 0
+    """How many further jobs are restored that `keepLastIfActive` held back behind active ones."""
     files: set[str] = field(default_factory=set)
     """The ids of the files that its restored jobs come from."""
     unwritable: list[str] = field(default_factory=list)

@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
-from sturdis.access.bullmq.export_format import JobLine, QueuePart, Source, to_text
+from sturdis.access.bullmq.export_format import JobLine, QueuePart, Source, to_bytes, to_text
 from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
 from sturdis.access.bullmq.rules import Policy
 from sturdis.access.local import clock
@@ -29,7 +29,7 @@ from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import shrinkage
+from sturdis.data.archive.stream.loss import review, shrinkage
 from sturdis.data.archive.stream.loss.accident_index import Index, scan
 from sturdis.data.archive.stream.loss.deletions import Detector, Event, grouped
 from sturdis.data.restore import plan, points, run
@@ -39,6 +39,7 @@ from sturdis.data.restore.queues.accidents import Restart, is_one_accident
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import Found, OtherAccident, Scope
 from sturdis.data.restore.queues.replay import Replay, Scratch, every_queue
+from sturdis.data.restore.queues.results import Results
 from sturdis.model.bullmq.queues import Queue, at_base
 
 _QUEUE_KEY = re.compile(rb":(?:id|meta|wait)\r\n")
@@ -59,6 +60,8 @@ class UndoRequest:
     """Whether only the first accident after the point is undone."""
     db: int | None = None
     """Limits the recovery to one database; None means all."""
+    eviction: range | None = None
+    """If set, only the keys that were evicted in this period are restored."""
 
 
 class _Span(Struct, frozen=True):
@@ -129,10 +132,11 @@ class Search:
             if before:
                 self._cross(before.chain, _start_of(self._store, span.chain))
             if positions is None:
-                events = self._choose(self._events(span))
+                events = self._choose(self._events(span), span.chain)
             else:
                 candidates = self._events(span) if positions else ()
-                events = self._choose(event for event in candidates if event.position in positions)
+                named = (event for event in candidates if event.position in positions)
+                events = self._choose(named, span.chain)
             if any(history.has_lost for history in self.replay.histories.values()):
                 followed = span  # from its start: lost jobs may have come back
             elif events:
@@ -158,13 +162,31 @@ class Search:
             _file_name(self._undone),
         )
         with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
+            results = self._results_of_children(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
-                file.write(_relinked(line, renames) for line in jobs.lines(self.replay.load, name))
+                lines = (results.add_to(line) for line in jobs.lines(self.replay.load, name))
+                file.write(_relinked(line, renames) for line in lines)
             file.finish()
+
+    def _results_of_children(self, lost: Sequence[LostJobs]) -> Results:
+        """Find the children that survived their parents, and have completed since."""
+        awaited: set[tuple[int, bytes]] = set()
+        restored: set[tuple[int, bytes]] = set()
+        for jobs in lost:
+            db = jobs.queue.db or 0
+            children = jobs.awaited_children(self.replay.load)
+            awaited.update((db, to_bytes(child)) for child in children)
+            restored.update((db, jobs.queue.key(loss.job.id)) for loss in jobs.restored)
+        results = Results(awaited - restored)
+        for span in self._spans if results.is_waiting else ():
+            for segment in span.read(self._store, self._tell, "following the children"):
+                results.read(segment)
+        return results
 
     def found(self, lost: Sequence[LostJobs]) -> Found:
         """Summarize the search and its losses."""
         since = self._request.since
+        is_typed = self._request.eviction is None
         return Found(
             outcomes=[
                 jobs.outcome
@@ -175,7 +197,7 @@ class Search:
                 or jobs.outcome.unwritable
             ],
             others=[*map(OtherAccident.of, self._not_undone)],
-            since_ms=since.time_ms if isinstance(since, AtTime) else None,
+            since_ms=since.time_ms if isinstance(since, AtTime) and is_typed else None,
             start_ms=min(chain.snapshots[0].time_ms for chain in self._chains if chain.snapshots),
             end_ms=segments.end_place(self._store, self._spans[-1].chain).time_ms,
             events=self._undone,
@@ -184,7 +206,7 @@ class Search:
 
     def _cross(self, before: Chain, start: AtOffset | Link) -> bool:
         """Return whether the server lost anything in the gap after a chain."""
-        if self._request.only and self._first():
+        if self._request.eviction or (self._request.only and self._first()):
             return False
         restart = Restart.after(self._store, before)
         end = AtOffset(restart.offset, restart.history)
@@ -209,9 +231,18 @@ class Search:
         events = grouped(Index(self._store).counted(span.chain, traces, ("del",)))
         return (event for event in events if self._scope.covers(event.db, event.base))
 
-    def _choose(self, events: Iterator[Event]) -> list[Event]:
+    def _choose(self, events: Iterator[Event], chain: Chain) -> list[Event]:
         """Return the events that are undone."""
         start = len(self._undone)
+        if period := self._request.eviction:
+            acknowledged = review.Acknowledged(self._store, chain.name)
+            self._undone += (
+                event
+                for event in events
+                if event.kind == "remove"
+                or (event.kind == "del" and event.time_ms in period and not acknowledged.has(event))
+            )
+            return self._undone[start:]
         for event in events:
             first = self._first() if self._request.only and event.kind != "remove" else None
             is_undone = first is None or is_one_accident(first, event)

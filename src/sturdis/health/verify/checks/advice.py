@@ -4,6 +4,11 @@ from sturdis.model.facts import ClusterFacts, ServerFacts
 from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import capitalized
 
+AUTO_RESTORE = (
+    "if you cannot turn on persistence, run a backup with --auto-restore, which restores the jobs "
+    "after a restart. See docs/backup.md#restore-automatically"
+)
+
 
 def step(purpose: str, *commands: str) -> str:
     """Return a line that says what the commands are for, with each command below it."""

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from sturdis.health.verify.checks.advice import show_info, try_without_password
+from sturdis.health.verify.checks.advice import AUTO_RESTORE, show_info, steps, try_without_password
 from sturdis.health.verify.checks.check import (
     Check,
     Judgement,
@@ -91,7 +91,7 @@ def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
     if not replicas:
         return failed(
             f"{no_aof}, and no replica is connected",
-            provider.more_durable,
+            steps(provider.more_durable, AUTO_RESTORE),
             problem="one node has the only copy of the jobs",
             why="If that node fails or is replaced, you lose every job since the last snapshot, "
             "or all jobs if there is no snapshot.",

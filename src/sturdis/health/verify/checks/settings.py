@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import Struct
 
-from sturdis.health.verify.checks.advice import show_setting, step, steps
+from sturdis.health.verify.checks.advice import AUTO_RESTORE, show_setting, step, steps
 from sturdis.health.verify.checks.check import (
     Judgement,
     UndecidedError,
@@ -299,6 +299,7 @@ def _change_elsewhere(values: Mapping[str, str]) -> str:
                 "if you host the server yourself, allow the CONFIG command first. Do not just "
                 "add `appendonly yes` to redis.conf, because the server would start empty"
             ),
+            AUTO_RESTORE,
         )
     return may_empty(f"set {_lines(values)} {WHERE_MANAGED}")
 

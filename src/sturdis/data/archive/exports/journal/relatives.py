@@ -6,6 +6,7 @@ A job that has ended often has no hash any more, so these names are remembered b
 import sqlite3
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from itertools import chain
 from threading import Lock
 from typing import NamedTuple
 
@@ -121,6 +122,7 @@ class Relatives(ExitStack):
                     children.append(_Asked(block, parent, base + job, parts))
         _read_parents(link, children)
         _read_keys(link, readings, keys)
+        _read_held_jobs(link, readings)
 
 
 def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
@@ -164,3 +166,20 @@ def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes]
             readings[queue].block.keys[to_text(name)] = (to_text(owner), reader.expiry(ttl))
         elif keys[queue, name]:  # otherwise an accident may have taken it
             readings[queue].block.keys[to_text(name)] = ("", None)
+
+
+def _read_held_jobs(link: Link, readings: Readings) -> None:
+    """Read the jobs that `keepLastIfActive` holds back. Their only event is `deduplicated`."""
+    owners: dict[tuple[Queue, bytes], str] = {}
+    for queue, reading in readings.items():
+        for event in reading.events:
+            name = event.fields.get(b"deduplicationId", b"")
+            owner, expires = reading.block.keys.get(to_text(name), ("", None))
+            # While a job is held back, the deduplication key does not expire.
+            if event.kind == "deduplicated" and owner and expires is None:
+                owners[queue, name] = owner
+    commands = [("HGETALL", queue.key(b"dn:" + name)) for queue, name in owners]
+    replies = budget.call_all(link, commands) if commands else ()
+    for ((queue, name), owner), reply in zip(owners.items(), replies, strict=True):
+        if not isinstance(reply, ErrorReply) and (fields := reader.to_fields(reply)):
+            readings[queue].block.held[to_text(name)] = (owner, [*chain(*fields.items())])

@@ -93,6 +93,8 @@ class Block(Struct, omit_defaults=True, gc=False):
     children: list[Child] = []
     keys: dict[str, tuple[str, int | None]] = {}
     """For some deduplication ids, the job that has it, or an empty id, and when that expires."""
+    held: dict[str, tuple[str, list[str]]] = {}
+    """For some deduplication ids, the active job, and the fields of the job held back behind it."""
     schedulers: list[Scheduler] = []
     unscheduled: list[str] = []
     """Schedulers that were removed."""

@@ -172,7 +172,9 @@ def _see_now(
             _catch_up(table, entry, server, states.get(name))
     lost_again.adopt(store, table, states)
     lags = {behind.queue: behind for behind in coverage.lags}
+    evictions = live.counters(server.masters).evictions_since(table.base.counters)
     for name, entry in table.entries.items():
+        entry.has_evictions = bool(evictions)
         with server.select(name) as (link, queue):
             after = evidence.see_server(table, entry, link, queue)
         before = states.get(name)

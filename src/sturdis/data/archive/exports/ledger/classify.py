@@ -17,6 +17,7 @@ from typing import NamedTuple
 from sturdis.access.bullmq.export_format import ORPHANED, Doubt, JobLine
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.data.archive.exports.ledger import verdicts
+from sturdis.data.archive.exports.ledger.evidence import has_survivor
 from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
@@ -325,6 +326,12 @@ def _kinds_of_causes(
         "unseen": UNKNOWN,
         "traceless": UNKNOWN,
     }
+
+    if entry.has_evictions:
+        kinds["unplaced"] = "eviction"
+        # An obliterate leaves no job behind, so only the stream of events was deleted.
+        if server.reset == "obliterate" and has_survivor(table, entry):
+            kinds["reset"] = "eviction"
 
     # Bull's `empty` leaves the hashes of delayed jobs behind.
     if entry.is_bull and causes.of("unplaced").lost:

@@ -91,7 +91,7 @@ def note_counters(
     Bull has no event stream, and in BullMQ a gap can hide the deletion.
     """
     # A deletion leaves no exported job behind, but a rollback can.
-    kind = "rollback" if _has_survivor(table, entry) else "reset"
+    kind = "rollback" if has_survivor(table, entry) else "reset"
 
     # The journal has already recorded it. In Bull, it cannot tell which of the two it was.
     if any(gap.took_jobs for gap in entry.gaps):
@@ -122,7 +122,7 @@ def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collecti
 
     Only their id counters could, but new jobs or a restore soon raise a counter again.
     """
-    if any(entry.is_unchanged or _has_survivor(table, entry) for entry in entries):
+    if any(entry.is_unchanged or has_survivor(table, entry) for entry in entries):
         return
 
     # A queue whose events continue proves that the flush hit another database.
@@ -146,7 +146,8 @@ def _is_untouched_since_restore(entry: QueueEntry) -> bool:
     return entry.exported is not None and entry.exported.jobs > 0
 
 
-def _has_survivor(table: JobTable, entry: QueueEntry) -> bool:
+def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
+    """Return whether the server has a job of the export that was not restored."""
     condition = "presence != '' AND is_exported AND mark = '' LIMIT 1"
     return bool(table.select(entry, "1", condition).fetchone())
 
@@ -201,6 +202,9 @@ def _all_exist(entry: QueueEntry, link: Link, queue: Queue, jobs: Sequence[_Cand
     """Return whether a single EXISTS proves that the server has all these jobs."""
     # If events are missing, an id may belong to another job by now.
     if entry.gaps or entry.is_bull or any(job.is_displaced for job in jobs):
+        return False
+    # The key of an evicted job may exist again, as a stub.
+    if entry.has_evictions:
         return False
     keys = [queue.key(job.id) for job in jobs]
     return ask(link, [("EXISTS", *keys)]) == [len(keys)]
@@ -261,31 +265,6 @@ def _see_schedulers(entry: QueueEntry, link: Link, queue: Queue) -> None:
         return
     for members in reader.scan_members(link, queue.key(b"repeat")):
         entry.present_schedulers.update(b"repeat:" + member for member in members)
-
-
-def see_evicted(
-    table: JobTable, entry: QueueEntry, link: Link, queue: Queue
-) -> tuple[int, list[int]]:
-    """Mark the jobs that workers have run without their data as waiting.
-
-    Starting an evicted job creates its hash anew, without a timestamp. Return how many of the
-    queue's jobs are missing, and the serials of those that ended later and have left no hash.
-    """
-    has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
-    condition = f"{has_run} AND line IS NOT NULL AND presence = '' AND mark = '' AND NOT is_removed"
-    rows = table.select(entry, "serial, id, event", f"{condition} AND NOT is_displaced").fetchall()
-    hashes = ask(link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows])
-    traceless = []
-    for (serial, _job, event), values in zip(rows, hashes, strict=True):
-        match values:
-            # A worker has created an empty hash for it.
-            case (None, bytes()):
-                table.update(entry, "state = 'waiting'", "serial = ?", serial)
-            # Retention has removed the hash, so it is unknown whether the job had its data.
-            case (None, None) if order(event) > order(entry.evicted_after or ""):
-                traceless.append(serial)
-    (missing,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = ''").fetchone()
-    return missing, traceless
 
 
 def see_marks(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:

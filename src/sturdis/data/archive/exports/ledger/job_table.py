@@ -251,10 +251,19 @@ class JobTable:
                 self._put_other(entry, key)
         for scheduler in block.schedulers:
             entry.unscheduled.discard(scheduler.id)
-            self._put_other(entry, SchedulerLine(kind="scheduler", **common, **asdict(scheduler)))
+            if "name" in scheduler.fields or not self._has_template(entry, scheduler.id):
+                line = SchedulerLine(kind="scheduler", **common, **asdict(scheduler))
+                self._put_other(entry, line)
         entry.unscheduled.update(block.unscheduled)
         for job in block.superseded:
             self._supersede(entry, "id = ? AND NOT is_removed", to_bytes(job))
+
+    def _has_template(self, entry: QueueEntry, scheduler: str) -> bool:
+        """Return whether a scheduler was read with its template, which an eviction may delete."""
+        query = "SELECT line FROM others WHERE queue = ? AND kind = 'scheduler' AND name = ?"
+        row = self._run(query, (entry.number, to_bytes(scheduler))).fetchone()
+        line = row and export_format.decode(row[0], "the journal")
+        return isinstance(line, SchedulerLine) and "name" in line.fields
 
     def _supersede(self, entry: QueueEntry, condition: str, *values: object) -> None:
         condition += f" AND state NOT IN {OVER} AND step > ?"
@@ -490,6 +499,9 @@ class JobTable:
             job = replace(job, state=state, place=place)
         elif step:
             job = unread.moved(job, state, to_text(detail), order(event)[0], step)
+        owner, held = entry.held.get(job.fields.get("deid", ""), ("", []))
+        if owner == job.id and job.state not in FINISHED:
+            job = replace(job, deduplication=[job.fields["deid"], "-1", *held])
         job = self._with_expiry(entry, self._with_children(entry, job))
         return rules.with_results(job, dict(self._results(entry, job)))
 

@@ -38,6 +38,8 @@ class QueueEntry:
     """The `export_ms` of earlier losses whose restored jobs were added to the table."""
     present_schedulers: set[bytes] = field(default_factory=set)
     unscheduled: set[str] = field(default_factory=set)
+    held: dict[str, tuple[str, list[str]]] = field(default_factory=dict)
+    """As in `Block`."""
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
@@ -69,7 +71,7 @@ class QueueEntry:
         return any(gap.kind == "reset" for gap in self.gaps)
 
     def note_settings(self, block: Block) -> None:
-        """Apply a block's BullMQ version, queue settings and pause state."""
+        """Apply a block's BullMQ version, queue settings, pause state and held-back jobs."""
         if block.major is not None:
             self.major = block.major
         # Keep the settings from before it.
@@ -78,6 +80,7 @@ class QueueEntry:
             if not self.settings:  # later, events tell it sooner
                 self.is_paused = "paused" in block.settings
             self.settings = block.settings
+        self.held |= block.held
         if self.evicted_after is None:
             self.evicted_after = block.evicted_after
         is_newer = self.is_bull or order(block.cursor) > order(self.cursor)

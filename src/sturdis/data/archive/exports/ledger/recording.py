@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import LISTED, End, Header, QueuePart, Source
 from sturdis.data.archive.exports import live, storage
-from sturdis.data.archive.exports.ledger import classify, evidence, verdicts
+from sturdis.data.archive.exports.ledger import classify, evidence, partial, verdicts
 from sturdis.data.archive.exports.ledger.classify import MissingJobs, ServerEvidence
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.lag import Coverage
@@ -29,6 +29,7 @@ from sturdis.data.archive.exports.records import (
     Record,
 )
 from sturdis.data.archive.layout import shown_time
+from sturdis.data.archive.losses import CameBack
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.bullmq.text import to_text
@@ -107,6 +108,8 @@ def conclude(
         table.keep_schedulers_going(entry)
     if evictions:
         _find_evicted(table, server, evictions)
+    else:
+        _find_drained(table, server)
 
     # Store one accident for each kind: real losses first, in the order in which they were noticed.
     by_kind = _missing_by_kind(table, by_queue)
@@ -122,7 +125,7 @@ def conclude(
         record = _store(table, by_kind[kind], later, into, accident, time_ms=time_ms)
         accidents.append(record)
         if loss := _loss(record, by_kind[kind]):
-            losses.append(replace(loss, file=table.file))
+            losses.append(replace(loss, file=table.file, came_back=_came_back(table, kind)))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
     adopted = []
@@ -132,6 +135,15 @@ def conclude(
         if any(gap.took_jobs for gap in entry.gaps):
             hit.append(name)
     return Findings(accidents, losses, [*_missed(table, later)], adopted, hit)
+
+
+def _came_back(table: JobTable, kind: Kind) -> CameBack:
+    """Return what the server had after this kind of accident, if it was a restart or failover."""
+    if kind == "restart":
+        return "empty"
+    # Another server with the same queues looks like a rollback too, but has none of their jobs.
+    has_old_jobs = any(evidence.has_survivor(table, entry) for entry in table.changed.values())
+    return "older" if kind == "rollback" and has_old_jobs else ""
 
 
 def _missing_by_kind(
@@ -148,14 +160,24 @@ def _missing_by_kind(
     return by_kind
 
 
+def _find_drained(table: JobTable, server: Paired) -> None:
+    """Mark the jobs that ran without their data, since a drain left their ids in the list."""
+    for name, entry in table.changed.items():
+        if partial.may_have_drained_ids(table, entry):
+            with server.select(name) as (link, queue):
+                partial.see_stubs(table, entry, link, queue)
+
+
 def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
     """Mark the jobs that ran without their data, and doubt those that may have."""
     traceless = {}
     unexplained = evictions
     for name, entry in table.changed.items():
         with server.select(name) as (link, queue):
-            missing, traceless[name] = evidence.see_evicted(table, entry, link, queue)
-        unexplained -= missing
+            traceless[name] = partial.see_stubs(table, entry, link, queue)
+            unexplained -= partial.count_missing(table, entry)
+            unexplained -= partial.see_childless_parents(table, entry, link, queue)
+            partial.see_stopped_schedulers(table, entry, link, queue)
 
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
     if unexplained <= 0:
@@ -195,6 +217,9 @@ def _server_evidence(
         reset = verdicts.kind_of_reset(
             has_restarted=has_restarted, flushes=flushes, took_database=took_database
         )
+        # The queues that are newer than the data which the server came back with are gone.
+        if has_restarted and any(gap.kind == "rollback" for entry in entries for gap in entry.gaps):
+            reset = "rollback"
         for entry in entries:
             now = later.queues.get(entry.name)
             progress = now.progress if now else None

@@ -117,6 +117,22 @@ def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
     return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *which)}"
 
 
+class Acknowledged:
+    """The deletions in a chain that were acknowledged, or that a per-queue rule allows."""
+
+    def __init__(self, store: Store, chain: str) -> None:
+        self._chain = chain
+        self._markers = {name for name, _size in store.objects(f"{chain}/{layout.ACCEPTED}")}
+        self._expected = lease.expected(store)
+
+    def has(self, event: Event) -> bool:
+        """Return whether a deletion in one queue is among them."""
+        queue = at_base(event.base, event.db or None)
+        markers = {acceptance(self._chain, event.position, part) for part in (queue, None)}
+        is_expected = queue is not None and self._expected.excuses(event.kind, queue)
+        return is_expected or not markers.isdisjoint(self._markers)
+
+
 def update(
     store: Store,
     review: Review,
@@ -324,9 +340,9 @@ class _Reader:
         time_ms = self._chain.snapshots[0].time_ms
         queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
         comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
-        verdicts = losses.judge(
-            comparisons, is_same_history=loss.position.startswith(self._chain.history)
-        )
+        is_same_history = loss.position.startswith(self._chain.history)
+        verdicts = losses.judge(comparisons, is_same_history=is_same_history)
+        loss.came_back = losses.came_back(comparisons.values(), is_same_history=is_same_history)
         for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
             matching = (queue for queue in queues if verdicts[queue] == verdict)
             lost = (

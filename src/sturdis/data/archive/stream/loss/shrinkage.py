@@ -77,6 +77,7 @@ class Shrinkage(Struct, frozen=True):
     unknown: str = ""
     """Why the loss is uncertain. Its data is then kept, but raises no alarm."""
     is_partly_accepted: bool = False
+    came_back: losses.CameBack = ""
 
     def __str__(self) -> str:
         when = layout.shown_time(self.time_ms)
@@ -182,7 +183,7 @@ def of_jobs(loss: Loss) -> Shrinkage:
     )
     return Shrinkage(
         loss.next_chain, loss.keys_before, loss.keys_after, loss.position, loss.time_ms, loss.cause,
-        loss.chain, queues, loss.unknown, loss.is_partly_accepted,
+        loss.chain, queues, loss.unknown, loss.is_partly_accepted, loss.came_back,
     )  # fmt: skip
 
 

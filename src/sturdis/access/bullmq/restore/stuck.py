@@ -1,0 +1,104 @@
+"""Finds what keeps parents and schedulers from running after only some keys were deleted.
+
+Workers go on with the keys that remain, so the saved state alone is not enough to restore them.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from sturdis.access.bullmq import events
+from sturdis.access.bullmq.export_format import JobLine, SchedulerLine, to_bytes
+from sturdis.access.bullmq.restore.destination import Destination
+from sturdis.access.redis import keyspace
+from sturdis.access.redis.client import Link, RefusedError, ask, ask_each
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.changes import Change, fold
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.queues import Queue, at_base
+
+if TYPE_CHECKING:
+    from sturdis.model.replies import Command
+
+CHILDLESS = "childless"
+"""A parent that is waiting, but whose set of children was deleted."""
+
+SPENT = "spent"
+"""A scheduler's next job that ran while the scheduler was missing, and so added no successor."""
+
+KINDS = (CHILDLESS, SPENT)
+
+
+def knows_children(parent: JobLine) -> bool:
+    """Return whether a saved job was a waiting parent, or has just been released from that."""
+    if parent.state == "waiting-children":
+        return bool(parent.dependencies)
+    return parent.state == "waiting" and bool(parent.processed)
+
+
+def due_times(link: Link, queue: Queue, schedulers: Sequence[SchedulerLine]) -> list[int | None]:
+    """Return when saved schedulers are due on the server; None if one or its template is gone.
+
+    The queue's database must be selected.
+    """
+    reads: list[list[Command]] = []
+    for name in (to_bytes(scheduler.id) for scheduler in schedulers):
+        template = queue.key(layout.SCHEDULED + name)
+        reads.append([("ZSCORE", queue.key("repeat"), name), ("HEXISTS", template, "name")])
+    times: list[int | None] = []
+    for scheduler, (score, has_name) in zip(schedulers, ask_each(link, reads), strict=True):
+        has_template = has_name == 1 or "name" not in scheduler.fields
+        times.append(int(float(score)) if isinstance(score, bytes) and has_template else None)
+    return times
+
+
+def spent_jobs(destination: Destination, scheduler: SchedulerLine) -> Iterator[bytes]:
+    """Yield the id of a missing scheduler's next job, if that job has finished."""
+    link, queue = destination.link, destination.queue
+    ids = [*layout.next_job_ids(to_bytes(scheduler.id), int(float(scheduler.next)))]
+    with keyspace.selected(link, queue.db):
+        if due_times(link, queue, [scheduler]) != [None]:
+            return
+        finished = ask(link, [("HEXISTS", queue.key(job), "finishedOn") for job in ids])
+    yield from (job for job, is_finished in zip(ids, finished, strict=True) if is_finished == 1)
+
+
+class Completions:
+    """Finds the results of removed children in their queues' events, which it reads once."""
+
+    def __init__(self) -> None:
+        self._streams: dict[Queue, tuple[int, Mapping[str, Change]]] = {}
+
+    def results(self, of: Destination, parent: JobLine, children: Sequence[str]) -> list[str]:
+        """Return the children that completed and are gone, each followed by its return value."""
+        results: list[str] = []
+        if not children:
+            return results
+        with keyspace.selected(of.link, of.queue.db):
+            counts = of.link.call_all([("EXISTS", to_bytes(child)) for child in children])
+            for child in (key for key, count in zip(children, counts, strict=True) if count == 0):
+                base, _colon, job = child.rpartition(":")
+                if queue := at_base(to_bytes(base), of.queue.db):
+                    first_ms, changes = self._events(of.link, queue)
+                    change = changes.get(job)
+                    if change and _is_result(change, first_ms, parent):
+                        results += (child, change.detail)
+        return results
+
+    def _events(self, link: Link, queue: Queue) -> tuple[int, Mapping[str, Change]]:
+        """Return the time of a queue's first change, and the last change of each job."""
+        if queue not in self._streams:
+            try:
+                changes = fold(events.read(link, queue))
+            except RefusedError:  # the user may read only the parent's queue
+                changes = []
+            times = (order(change.added or change.event)[0] for change in changes)
+            self._streams[queue] = min(times, default=0), {change.id: change for change in changes}
+        return self._streams[queue]
+
+
+def _is_result(change: Change, first_ms: int, parent: JobLine) -> bool:
+    # If the queue was deleted after the parent was added, a generated id is now another job's.
+    added = parent.fields["timestamp"]
+    is_queue_newer = not added.isdecimal() or first_ms > int(added)
+    may_be_another = change.id.isdecimal() and change.added and is_queue_newer
+    return change.state == "completed" and not may_be_another

@@ -1,0 +1,88 @@
+"""Finds the jobs that seem to have run, or to be fine, after only some keys were deleted.
+
+An eviction deletes single keys, and a drain can leave ids in the wait list. Workers go on with what
+remains. Every function raises `RefusedError` if a read is refused.
+"""
+
+from sturdis.access.bullmq.export_format import SchedulerLine, to_bytes
+from sturdis.access.bullmq.restore import stuck
+from sturdis.access.redis.client import Link, ask
+from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.layout import next_job_ids
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.replies import Command, Reply
+
+_IS_SAVED = "line IS NOT NULL AND mark = '' AND NOT is_removed AND NOT is_displaced"
+
+
+def is_stub(values: Reply) -> bool:
+    """Return whether a job's `timestamp` and `processedOn` show that it ran without its data."""
+    return isinstance(values, tuple) and values[0] is None and values[1] is not None
+
+
+def see_stubs(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> list[int]:
+    """Mark the jobs that workers have run without their data as waiting.
+
+    Starting a deleted job creates its hash anew, without a timestamp. Return the serials of the
+    jobs that ended after an eviction and have left no hash.
+    """
+    has_run = "state IN ('active', 'completed', 'failed') AND step AND place IS NULL"
+    condition = f"{has_run} AND presence = '' AND {_IS_SAVED}"
+    rows = table.select(entry, "serial, id, event", condition).fetchall()
+    hashes = ask(link, [("HMGET", queue.key(row[1]), "timestamp", "processedOn") for row in rows])
+    traceless = []
+    for (serial, _job, event), values in zip(rows, hashes, strict=True):
+        if is_stub(values):
+            table.update(entry, "state = 'waiting'", "serial = ?", serial)
+        # Retention has removed the hash, so it is unknown whether the job had its data.
+        elif values == (None, None) and order(event) > order(entry.evicted_after or ""):
+            traceless.append(serial)
+    return traceless
+
+
+def may_have_drained_ids(table: JobTable, entry: QueueEntry) -> bool:
+    """Return whether a queue may have ids without data in its wait list, from a drain.
+
+    A drain spares the jobs of schedulers, but then trims the list by count. That cuts those jobs
+    from the list, and leaves as many deleted ones in it.
+    """
+    is_cut_off = "scheduler IS NOT NULL AND presence = 'unplaced' LIMIT 1"
+    return table.select(entry, "1", is_cut_off).fetchone() is not None
+
+
+def count_missing(table: JobTable, entry: QueueEntry) -> int:
+    """Return how many unfinished jobs have no hash, or only a stub."""
+    condition = f"is_early AND NOT is_removed AND state NOT IN {OVER} AND presence = ''"
+    return int(table.select(entry, "count(*)", condition).fetchone()[0])
+
+
+def see_childless_parents(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> int:
+    """Mark the waiting parents whose set of children is gone as orphaned; return how many."""
+    condition = f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_IS_SAVED}"
+    rows = table.select(entry, "serial, id", condition).fetchall()
+    commands: list[Command] = []
+    for _serial, job in rows:
+        # In this order, since the last child empties the set and releases the parent at once.
+        commands.append(("EXISTS", queue.key(job + b":dependencies")))
+        commands.append(("ZSCORE", queue.key("waiting-children"), job))
+    replies = iter(ask(link, commands))
+    childless = 0
+    for (serial, _job), has_children, score in zip(rows, replies, replies, strict=True):
+        if has_children == 0 and score is not None:
+            table.update(entry, "presence = 'unplaced'", "serial = ?", serial)
+            childless += 1
+    return childless
+
+
+def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
+    """Mark the next jobs of evicted schedulers as missing, since they add no successor."""
+    lines = table.other_lines(entry, is_removal=False)
+    schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
+    changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
+    for scheduler, live in zip(schedulers, stuck.due_times(link, queue, schedulers), strict=True):
+        if live is None:
+            due = int(float(scheduler.next))
+            for job in next_job_ids(to_bytes(scheduler.id), due):
+                table.update(entry, changes, f"id = ? AND {_IS_SAVED}", b"%d" % due, job)

@@ -1,0 +1,65 @@
+"""Turns the losses that `--loss` selects into requests for a restore of queues."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from sturdis.data.archive import evictions
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.restore import plan
+from sturdis.data.restore.queues.outcomes import Request
+from sturdis.errors import UsageError
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text import units
+
+ALL = "all"
+
+SHOWN_IDS = 8
+
+
+def selected(status: Status, typed: Sequence[str]) -> list[Loss]:
+    """Return the losses that `--loss` values select, in the order in which to restore them.
+
+    `all` selects the losses that raise an alert. The newest loss comes first: restored jobs go to
+    the front of their queue, so the oldest then run first.
+
+    Raises:
+        UsageError: `usage`: no open loss has one of the IDs.
+    """
+    offered = [*status.losses, *status.quiet, *filter(None, [status.suspected])]
+    chosen: dict[Loss, None] = {}
+    for name in typed:
+        if name == ALL:
+            chosen |= dict.fromkeys(loss for loss in status.losses if loss.is_certain)
+            continue
+        # Certain and uncertain jobs can share a restore point, and so an ID.
+        matches = sorted(
+            (loss for loss in offered if loss.has_id(name)), key=lambda loss: not loss.is_certain
+        )
+        if not matches:
+            raise _unknown(name, offered, status)
+        chosen[matches[0]] = None
+    return sorted(chosen, key=lambda loss: -loss.time_ms)
+
+
+def request_for(loss: Loss, request: Request) -> Request:
+    """Return a request for exactly one loss. The store and the options are those of `request`."""
+    wanted = plan.parse_moment(loss.point)
+    if evictions.is_eviction(loss):
+        return replace(request, queues=(), wanted=wanted, eviction=evictions.period(loss))
+    queues = dict.fromkeys(Queue(queue.prefix, queue.name) for queue in loss.named_queues)
+    return replace(request, queues=[*queues], wanted=wanted, only=True)
+
+
+def _unknown(name: str, offered: Sequence[Loss], status: Status) -> UsageError:
+    why = "the loss may have been restored or acknowledged already. "
+    if ids := [*dict.fromkeys(loss.short_id for loss in offered)]:
+        why += f"The backup lists {units.listed(ids, SHOWN_IDS)}"
+    else:
+        why += "The backup lists no losses"
+    return UsageError(
+        "usage",
+        f"no open loss has the ID {units.printable(name)}, so nothing was changed",
+        why=why,
+        do=f"list the losses:\n  {status.advice.archive('status')}",
+    )

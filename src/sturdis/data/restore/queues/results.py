@@ -1,0 +1,81 @@
+"""Finds in the replication stream the results of children whose parents were deleted.
+
+Such children keep running. One that completes and is removed leaves only an event, so a restored
+parent would wait for it forever.
+"""
+
+from collections.abc import Collection, Sequence
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.export_format import JobLine, QueuePart, to_bytes, to_text
+from sturdis.data.archive.layout import Segment
+from sturdis.data.archive.stream.parsing import DELETES, Unit, units
+
+Child = tuple[int, bytes]
+"""A job's database and key."""
+
+_EVENTS = b":events"
+
+MAX_SEARCHED = 100
+"""Up to this many ids, searching a segment for them is faster than parsing it."""
+
+
+class Results:
+    """The return values of some children."""
+
+    def __init__(self, children: Collection[Child]) -> None:
+        self._awaited = set(children)
+        self._deleted: set[Child] = set()
+        """Children whose data was deleted. What a worker returns for them is not their result."""
+        self._values: dict[Child, bytes] = {}
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether any child has not been seen to complete."""
+        return bool(self._awaited)
+
+    def read(self, segment: Segment) -> None:
+        """Follow the children through the next segment."""
+        ids = (key.rpartition(b":")[2] for _db, key in self._awaited)
+        if len(self._awaited) > MAX_SEARCHED or any(job in segment.body for job in ids):
+            for unit in units(segment):
+                self._apply(unit)
+
+    def add_to(self, line: QueuePart) -> QueuePart:
+        """Return a line with the results of its children.
+
+        The children stay in its `dependencies`, since one may have been retried. The restore uses
+        a result only if the child is gone.
+        """
+        if not (self._values and isinstance(line, JobLine)):
+            return line
+        processed = [*line.processed]
+        for child in line.dependencies:
+            if (value := self._values.get((line.db or 0, to_bytes(child)))) is not None:
+                processed += (child, to_text(value))
+        return replace(line, processed=processed)
+
+    def _apply(self, unit: Unit) -> None:
+        # Events come first: the script that completes a job may also delete it.
+        for db, name, words in unit.writes:
+            if name == b"XADD" and words[1].endswith(_EVENTS) and b"event" in words:
+                self._apply_event(db, words)
+        for db, name, words in unit.writes:
+            if name in DELETES:
+                self._deleted |= self._awaited & {(db, key) for key in words[1:]}
+            elif name in (b"HSET", b"HMSET") and b"timestamp" in words[2::2]:
+                self._deleted.discard((db, words[1]))
+
+    def _apply_event(self, db: int, words: Sequence[bytes]) -> None:
+        start = words.index(b"event")
+        fields = dict(zip(words[start::2], words[start + 1 :: 2], strict=False))
+        job = fields.get(b"jobId", b"")
+        child = db, words[1].removesuffix(_EVENTS) + b":" + job
+        if child not in self._awaited:
+            return
+        if fields[b"event"] == b"completed" and child not in self._deleted:
+            self._values[child] = fields.get(b"returnvalue", b"null")
+            self._awaited.remove(child)
+        elif fields[b"event"] == b"added" and job.isdigit() and child in self._deleted:
+            self._awaited.remove(child)  # another job has got its generated id

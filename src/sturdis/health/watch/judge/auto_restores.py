@@ -1,0 +1,55 @@
+"""Turns what `archive run --auto-restore` has done into events."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.notices import Notice
+from sturdis.model.auto_restore import AutoRestore
+from sturdis.model.commands import Commands
+from sturdis.model.report import Severity
+from sturdis.text.units import capitalized
+
+RESTORED = "jobs.restored"
+
+NOT_RESTORED = "jobs.not_restored"
+
+MAX_AGE_SECONDS = 3600
+"""Older records are not sent, so that a new `watch` does not repeat the past."""
+
+
+def unsent(
+    records: Sequence[AutoRestore], sent: Sequence[Notice], at: float, commands: Commands
+) -> Iterator[Notice]:
+    """Yield a notice for each recent restore, or decision against one, that has not been sent."""
+    known = {
+        notice.finding.since for notice in sent if notice.finding.id in (RESTORED, NOT_RESTORED)
+    }
+    for record in records:
+        since = record.time_ms / 1000
+        if record.state != "started" and since not in known and at - since <= MAX_AGE_SECONDS:
+            yield Notice("event", at, _finding(record, commands))
+
+
+def _finding(record: AutoRestore, commands: Commands) -> Diagnosis:
+    evidence = f"the backup process {record.summary}"
+    since = record.time_ms / 1000
+    if record.state != "restored":
+        return Diagnosis(
+            NOT_RESTORED,
+            Severity.CRITICAL,
+            "lost jobs were not restored automatically",
+            evidence,
+            "The backup still has the jobs.",
+            "check the reason, then restore them with the command that `archive status` shows",
+            since=since,
+        )
+    return Diagnosis(
+        RESTORED,
+        Severity.SERIOUS,
+        "lost jobs were restored automatically",
+        " ".join((f"{capitalized(evidence)}.", *record.details)),
+        f"Jobs that were added in the last second before the {record.cause} may be missing.",
+        "no restore is needed. To see why the server lost the jobs, run:\n"
+        f"  {commands.sturdis('verify')}",
+        since=since,
+    )

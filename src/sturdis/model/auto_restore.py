@@ -1,0 +1,71 @@
+"""The record of an automatic restore, which the backup stores and `watch` sends."""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from sturdis.model import formats
+from sturdis.model.bullmq.queues import Queue
+from sturdis.text import units
+
+RECENT_MS = 86_400_000
+
+SHOWN_QUEUES = 5
+
+
+class AutoRestore(Struct, frozen=True, kw_only=True):
+    """What `archive run --auto-restore` did after one restart or failover."""
+
+    format: int = formats.FIRST
+    run_id: str
+    """Identifies the server process that lacked the jobs."""
+    time_ms: int
+    """When it got its `state`."""
+    state: Literal["started", "restored", "skipped", "failed"]
+    cause: Literal["restart", "failover"]
+    losses: tuple[str, ...]
+    """The IDs of the losses, as `--loss` takes them."""
+    queues: tuple[Queue, ...] = ()
+    jobs: int = 0
+    """The unfinished jobs that were restored. In the other states, those that were lost."""
+    schedulers: int = 0
+    were_active: int = 0
+    """How many of the restored jobs were active, and so run again."""
+    new_ids: int = 0
+    left_out: int = 0
+    """Jobs that were not restored, since the application had added the same work again."""
+    paused: tuple[Queue, ...] = ()
+    """The queues that are paused again, as they were before."""
+    reason: str = ""
+    """Why it was skipped, or has failed."""
+
+    def is_recent(self, now_ms: int) -> bool:
+        """Return whether it is worth mentioning beside the current state of the backup."""
+        return now_ms - self.time_ms <= RECENT_MS
+
+    @property
+    def summary(self) -> str:
+        """One sentence, without its period."""
+        jobs = units.counted(self.jobs, "job")
+        if names := units.listed([queue.short for queue in self.queues], SHOWN_QUEUES):
+            jobs += f" of {names}"
+        return {
+            "started": f"began to restore {jobs} after a {self.cause}",
+            "restored": f"restored {jobs} automatically after a {self.cause}",
+            "skipped": f"did not restore {jobs} after a {self.cause}, because {self.reason}",
+            "failed": f"failed to restore {jobs} after a {self.cause}: {self.reason}",
+        }[self.state]
+
+    @property
+    def details(self) -> list[str]:
+        """Further sentences on a finished restore."""
+        counts = (
+            (self.schedulers, "Schedulers restored: {}."),
+            (self.were_active, "Jobs that were active, and run again: {}."),
+            (self.new_ids, "Jobs that got a new ID, because a new job had theirs: {}."),
+            (self.left_out, "Jobs skipped, because the application added them again: {}."),
+        )
+        sentences = [text.format(f"{count:,}") for count, text in counts if count]
+        if names := units.listed([queue.short for queue in self.paused], SHOWN_QUEUES):
+            sentences.append(f"Queues that were paused before, and stay paused: {names}.")
+        return sentences
