@@ -179,11 +179,22 @@ end
 -- Gives a parent that is still waiting the results that were deleted from it.
 local function add_results(job, keys)
   local hash = base .. job.id
-  if not call("ZSCORE", base .. "waiting-children", job.id) or not is_same(job.id, job) then return end
+  if not is_same(job.id, job) or call("HEXISTS", hash, "finishedOn") == 1 then return end
   for child, result in pairs(results_in(keys)) do
     local is_known = call("HEXISTS", hash .. ":processed", child) + call("SISMEMBER", hash .. ":dependencies", child)
     if is_known == 0 then write("HSET", hash .. ":processed", child, result) end
   end
+end
+
+-- Returns whether a job was saved with children, and has no set of them on the server.
+local function lacks_children(job, keys)
+  if job.part == "completed" or job.part == "failed" then return false end
+  for _, key in ipairs(keys) do
+    if key.name == ":dependencies" or key.name == ":processed" then
+      return call("EXISTS", base .. job.id .. ":dependencies") == 0
+    end
+  end
+  return false
 end
 
 local unlisted = {}
@@ -207,10 +218,12 @@ end
 local function write_keys(job, keys)
   local hash, outcomes = base .. job.id, nil
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
-    if key.name ~= "" and parts[key.name] then write("DEL", hash .. key.name) end
+    if job.is_new and key.name ~= "" and parts[key.name] then write("DEL", hash .. key.name) end
   end
   for _, key in ipairs(keys) do
-    if key.name == "deduplication" then
+    if not job.is_new and key.name ~= ":dependencies" and key.name ~= ":processed" then
+      -- The server has the job, and lacks only the state of its children.
+    elseif key.name == "deduplication" then
       deduplicate(job.id, key.first, key.last)
     elseif key.name == "expiries" then
       expire(job.id, key.first, key.last)
@@ -303,6 +316,7 @@ local function restore(job)
     add_results(job, keys)
   end
   local needs_keys = job.is_new or verdict == "childless"
+    or verdict == "unplaced" and lacks_children(job, keys)
   if not (needs_keys or verdict == "staged" or verdict == "unplaced") then return verdict end
   if action == "note" then return "back" end
 
@@ -312,7 +326,12 @@ local function restore(job)
   if verdict == "stub" or needs_keys and call("ZSCORE", base .. "waiting-children", job.id) then
     clear_states(job.id)
   end
-  local is_released = needs_keys and write_keys(job, keys) or verdict == "unplaced" and adopt(job, keys[1])
+  local is_released = verdict == "unplaced" and adopt(job, keys[1])
+  if needs_keys then
+    is_released = write_keys(job, keys)
+  elseif job.part == "waiting-children" then
+    add_results(job, keys)
+  end
   if is_released and job.part == "waiting-children" then
     job.part, job.place = "wait", ""
     if job.priority > 0 and not is_bull and release ~= 3 then

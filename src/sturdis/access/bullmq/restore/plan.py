@@ -34,7 +34,6 @@ from sturdis.access.bullmq.restore.conflicts import (
     key_of,
 )
 from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
-from sturdis.access.bullmq.restore.stuck import CHILDLESS
 from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
 from sturdis.access.bullmq.restore.targets import Options, targets
 from sturdis.access.bullmq.restore_file import Saved, queue_of
@@ -198,7 +197,7 @@ def _resolve_conflicts(survey: Survey, planned: Plan, *, new_ids: bool) -> None:
 
 def link_children(survey: Survey) -> list[str]:
     """Make live parents wait for their restored children. Return the parents that cannot."""
-    is_rewritten = f"verdict = 'back' OR details = '{CHILDLESS}'"
+    is_rewritten = "verdict = 'back' OR (is_parent AND verdict = 'unplaced')"
     returning = survey.offsets(f"(is_parent OR state = 'failed') AND ({is_rewritten})")
     parents = {key_of(survey.entry(offset).line) for offset in returning}
     gone: dict[str, None] = {}

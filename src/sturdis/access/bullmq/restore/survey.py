@@ -292,9 +292,10 @@ class Survey:
             for offset, details in self.rows("offset, details", f"{unscored} AND list IS NULL"):
                 if job := _in_live_state(self.job(offset), details):
                     changes = "verdict = 'unplaced', state = ?, is_child = is_child AND ?"
-                    self.update(
-                        changes, "offset = ?", [(job.state, job.state not in FINISHED, offset)]
-                    )
+                    # A child that the restore fails has not reported to its parent.
+                    is_failed_now = job.state == "failed" and not details.split("/")[1]
+                    is_awaited = job.state not in FINISHED or is_failed_now
+                    self.update(changes, "offset = ?", [(job.state, is_awaited, offset)])
         self.update("verdict = CASE WHEN is_doubted THEN 'kept' ELSE 'present' END", unscored)
         # After an interrupted restore, `queues repair` may have put staged jobs into a list.
         self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")

@@ -97,15 +97,16 @@ class Follower:
         if server is None:
             return
 
-        is_newer = server.started_ms > self._seen_ms - UPTIME_ERROR_MS
-        if server.run_id != self._run_id and self._current_ms and (self._run_id or is_newer):
+        # A process that was running before the last stored write is the one that was backed up.
+        is_newer = 0 < self._seen_ms < server.started_ms + UPTIME_ERROR_MS
+        if server.run_id != self._run_id and (self._run_id or is_newer):
             outage = Outage(
                 current_ms=self._current_ms, seen_ms=self._seen_ms, behind_ms=self._behind_ms
             )
             self.outages = [*self.outages[-MAX_RESTARTS - 1 :], outage]
         self._run_id = server.run_id
         self._seen_ms = now_ms
-        if is_current:
+        if is_current or not self._current_ms:  # a new backup has missed nothing so far
             self._current_ms = now_ms
             self._behind_ms = 0
 

@@ -17,7 +17,6 @@ from typing import NamedTuple
 from sturdis.access.bullmq.export_format import ORPHANED, Doubt, JobLine
 from sturdis.access.bullmq.restore.conflicts import has_generated_id
 from sturdis.data.archive.exports.ledger import verdicts
-from sturdis.data.archive.exports.ledger.evidence import has_survivor
 from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
@@ -330,7 +329,7 @@ def _kinds_of_causes(
     if entry.has_evictions:
         kinds["unplaced"] = "eviction"
         # An obliterate leaves no job behind, so only the stream of events was deleted.
-        if server.reset == "obliterate" and has_survivor(table, entry):
+        if server.reset == "obliterate" and _has_outlived_events(table, entry):
             kinds["reset"] = "eviction"
 
     # Bull's `empty` leaves the hashes of delayed jobs behind.
@@ -352,6 +351,13 @@ def _kinds_of_causes(
         kinds["unplaced"] = kind
         kinds["unseen"] = kind
     return kinds
+
+
+def _has_outlived_events(table: JobTable, entry: QueueEntry) -> bool:
+    """Return whether the server has a job from before the queue's events were deleted."""
+    deletion = verdicts.accident_after(-1, entry.gaps)
+    condition = "presence != '' AND mark = '' AND step < ? LIMIT 1"
+    return bool(deletion and table.select(entry, "1", condition, deletion.step).fetchone())
 
 
 def _kind_of_silent(

@@ -157,6 +157,10 @@ def _missing_by_kind(
     for name, entry in table.entries.items():  # queues without jobs lose their settings
         if entry.was_reset and by_queue[name].reset in by_kind:
             by_kind[by_queue[name].reset].setdefault(name, MissingJobs())
+    # A queue whose events were evicted looks as if it had been obliterated.
+    if "eviction" in by_kind:
+        for name, group in by_kind.pop("obliterate", {}).items():
+            by_kind["eviction"].setdefault(name, MissingJobs()).merge(group)
     return by_kind
 
 
@@ -177,6 +181,12 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
             traceless[name] = partial.see_stubs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
             unexplained -= partial.see_childless_parents(table, entry, link, queue)
+    took_jobs = unexplained < evictions
+    for name, entry in table.changed.items():
+        # If both of its keys are evicted, a scheduler looks as if the application had removed it.
+        if took_jobs:
+            entry.unscheduled.clear()
+        with server.select(name) as (link, queue):
             partial.see_stopped_schedulers(table, entry, link, queue)
 
     # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
