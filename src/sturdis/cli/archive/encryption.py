@@ -12,6 +12,7 @@ from sturdis.data.archive.stores import encryption, key_periods
 from sturdis.data.archive.stores.encryption import Coverage, EarlierKeys
 from sturdis.data.archive.stores.store import Store
 from sturdis.model.commands import PLAIN
+from sturdis.text import units
 
 
 def values(store: Store) -> dict[str, object]:
@@ -19,22 +20,30 @@ def values(store: Store) -> dict[str, object]:
     return {"encryption": msgspec.to_builtins(_coverage(store))}
 
 
-def lines(store: Store) -> Iterator[str]:
-    """Yield the status lines on encryption; none for an unencrypted store without a given key."""
-    if (coverage := _coverage(store)) is not None:
-        yield f"keys     encrypted for {', '.join(coverage.recipients)}"
-        if coverage.not_given:
-            options = key_periods.options({*coverage.not_given, *keys.recipients()})
-            yield (
-                f"keys     the store names {', '.join(coverage.not_given)}, which was not given; "
-                "if that is not your key, somebody else has written to the store"
-            )
-            yield f"         if it is yours, add {options} to this command and to those below"
-        yield from map(_earlier, coverage.earlier)
-        if coverage.plain_objects:
-            yield _plain(coverage, str(store))
-    elif encryption.has_keys(store):
-        yield "keys     not encrypted: its archiver was started without a key"
+def summary(store: Store) -> str:
+    """Return the status field on encryption; empty for an unencrypted store without a given key."""
+    if (coverage := encryption.coverage(store)) is not None:
+        return f"encrypted for {', '.join(coverage.recipients)}"
+    is_expected = encryption.has_keys(store)
+    return (
+        "not encrypted, because the backup process was started without a key" if is_expected else ""
+    )
+
+
+def notes(store: Store) -> Iterator[str]:
+    """Yield the notes on unknown keys, earlier keys and unencrypted files."""
+    if (coverage := _coverage(store)) is None:
+        return
+    if coverage.not_given:
+        options = key_periods.options({*coverage.not_given, *keys.recipients()})
+        yield (
+            f"the backup lists the recipient {', '.join(coverage.not_given)}, which you did not "
+            "pass. If that is not your key, somebody else has written to the backup.\n"
+            f"If it is yours, add {options} to this command and to the suggested ones"
+        )
+    yield from map(_earlier, coverage.earlier)
+    if coverage.plain_objects:
+        yield _plain(coverage, str(store))
 
 
 def _coverage(store: Store) -> Coverage | None:
@@ -47,19 +56,19 @@ def _coverage(store: Store) -> Coverage | None:
 
 
 def _earlier(period: EarlierKeys) -> str:
-    given = "" if period.is_given else "; it was not given, so they are neither checked nor pruned"
+    given = "" if period.is_given else ". It was not given, so they are neither checked nor pruned"
     keys = " or ".join(period.recipients)
-    return f"keys     points before {shown_time(period.until_ms)} need the key of {keys}{given}"
+    return f"restore points before {shown_time(period.until_ms)} need the key of {keys}{given}"
 
 
 def _plain(coverage: Coverage, store: str) -> str:
-    until = "you prune them, or an archiver with --keep does"
+    until = "you prune them, or `archive run --keep` does"
     if coverage.plain_until_ms is not None:
-        until = f"the first proof after {shown_time(coverage.plain_until_ms)} prunes them"
+        until = f"the first restore test after {shown_time(coverage.plain_until_ms)} prunes them"
     keep = max(1, (clock.now_ms() - coverage.since_ms) // 1000)  # back to when encryption began
     prune = PLAIN.sturdis("archive", "prune", "--keep", f"{keep}s", "--dry-run", store)
-    objects = f"{coverage.plain_objects:,} object{'s' * (coverage.plain_objects != 1)}"
+    files = units.counted(coverage.plain_objects, "file")
     return (
-        f"plain    {objects} from before {shown_time(coverage.since_ms)}, not encrypted, until "
-        f"{until}; to give up those points now: {prune}"
+        f"not encrypted: {files} from before {shown_time(coverage.since_ms)}, which stay until "
+        f"{until}. To preview deleting those restore points now, run:\n  {prune}"
     )

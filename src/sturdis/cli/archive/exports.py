@@ -1,6 +1,7 @@
 """`archive run --exports`: runs the exporter, and prints its notices."""
 
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -8,7 +9,8 @@ from typing import Any
 
 from sturdis.access.local import ports, signals
 from sturdis.access.reach.server import at_address
-from sturdis.cli.archive.notices import cost_lines, cost_values, printing
+from sturdis.cli.archive.notices import cost_text, cost_values, printing
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports import cost
@@ -116,17 +118,22 @@ def _printing(output: Output) -> Callable[[Notice], None]:
                 output.value({"event": "archive-exported", **record_values(record), **daily})
             case Exported(record=record, is_first=is_first):
                 if is_first:
-                    lines = (f"archive: an export is stored: {content(record)}", *limits(record))
+                    stored = f"archive: an export is stored: {content(record)}"
+                    covered = screen.fields(limits(record), screen.INDENT)
                     per_job = cost.OF_NEW_JOB if record.is_journaled else cost.OF_CHANGED_JOB
-                    output.aside("\n".join((*lines, *cost_lines(cost.estimate(record), per_job))))
+                    output.aside(
+                        screen.lines(stored, covered, cost_text(cost.estimate(record), per_job))
+                    )
             case Lost(what=what) if output.json:
                 output.value({"event": "archive-lost", "what": what})
             case Missed(what=what) if output.json:
                 output.value({"event": "archive-gap", "what": what})
-            case Lost(what=what) | Missed(what=what):
+            case Lost(what=what):
+                output.aside(screen.advice(what, "warning:", stream=sys.stderr))
+            case Missed(what=what):
                 output.warning(what)
             case notices.Proven(proof=proof) if not output.json:
-                verdict = "" if proof.differences else "proven: "
+                verdict = "restore test " + ("failed: " if proof.differences else "passed: ")
                 output.aside(f"archive: {verdict}{describe_proof(proof)}")
             case _:
                 show_other(notice)

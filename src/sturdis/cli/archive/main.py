@@ -9,6 +9,7 @@ from sturdis.cli.archive.log import log_command
 from sturdis.cli.archive.options import Source, source_options, store_options
 from sturdis.cli.archive.run import run_command
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.durations import Days
 from sturdis.cli.shared.help import FoldingGroup
 from sturdis.cli.shared.options import AGE, dry_run_option, json_option, yes_option
@@ -54,6 +55,7 @@ def status_command(output: Output, source: Source) -> int:
     - The backup is missing writes that TARGET has.
     - TARGET is a replica that has lost its master.
     - The server lost unfinished jobs, and they have not been restored.
+    - A restore left a parent job or a scheduler that can never run.
     - The server restarted with far fewer keys.
     - The last restore test failed, or the next one is overdue or cannot run.
     - In export mode, the last export is missing or the next one is overdue.
@@ -62,10 +64,17 @@ def status_command(output: Output, source: Source) -> int:
     from sturdis.data.archive.kinds import open_backup
 
     target = source.server_if_known(output, "status")
-    return backup.status(output, open_backup(source.store), target)
+    return backup.status(output, open_backup(source.store), target, source.store)
 
 
 @command.command("accept")
+@click.option(
+    "--loss",
+    multiple=True,
+    metavar="ID",
+    help="Acknowledge only the loss with this ID from `status`, or all for every loss that raises "
+    "an alert. Can be repeated.",
+)
 @click.option(
     "--queue",
     multiple=True,
@@ -76,22 +85,35 @@ def status_command(output: Output, source: Source) -> int:
     "--to",
     "point",
     metavar="TIME",
-    help="Acknowledge only the loss that `status` lists with this --to value.",
+    help="Acknowledge only the loss at this restore point (`to` in `status --json`).",
 )
 @json_option
 @store_options
 @click.pass_obj
-def accept_command(output: Output, store: str, queue: tuple[str, ...], point: str | None) -> None:
+def accept_command(
+    output: Output, store: str, loss: tuple[str, ...], queue: tuple[str, ...], point: str | None
+) -> None:
     """Acknowledge lost jobs without restoring them.
 
     This command clears the alert, so `status` and `prove` pass again. Without options, it
-    acknowledges every loss. Nothing is deleted now, but the restore points that contain the jobs
-    are pruned when their retention period ends.
+    acknowledges every loss, and the jobs that a restore left stuck. Nothing is deleted now, but
+    the restore points that contain the jobs are pruned when their retention period ends.
     """
     from sturdis.cli.archive import results as backup
     from sturdis.data.archive.kinds import open_backup
 
-    backup.accept(output, open_backup(store), queue, point)
+    if not loss:
+        backup.accept(output, open_backup(store), queue, point)
+        return
+    if queue or point is not None:
+        option = "--queue" if queue else "--to"
+        raise UsageError(
+            "usage",
+            f"--loss cannot be combined with {option}",
+            why="--loss acknowledges exactly the jobs of a listed loss",
+            do=f"remove either --loss or {option}",
+        )
+    backup.accept_losses(output, open_backup(store), store, loss)
 
 
 @command.command("list")
@@ -173,9 +195,12 @@ def snapshot_command(output: Output, store: str, server: str | None) -> None:
         output.value({"time_ms": stored.time_ms, "size": stored.size, "segments": stored.segments})
     elif stored.segments:
         size = units.human_bytes(stored.size)
-        output.text(f"stored   {size}, the state of {shown_time(stored.time_ms)}")
+        text = f"Stored a snapshot of {size}, as of {shown_time(stored.time_ms)}"
+        output.text(screen.headline(text, "green"))
     else:
-        output.text("nothing was written since the last snapshot")
+        output.text(
+            screen.headline("No snapshot is needed: nothing was written since the last one")
+        )
 
 
 @command.command("prune")
@@ -220,7 +245,16 @@ def prune_command(
 
     def plan(expired: "Expired") -> str:
         size, since = units.human_bytes(expired.size), shown_time(expired.since_ms)
-        return f"{len(expired.objects)} objects, {size}, only serve restore points before {since}"
+        if not expired.objects:
+            return screen.headline(
+                f"Nothing to remove: no restore point before {since} can be pruned"
+            )
+        return screen.lines(
+            screen.headline(
+                f"{units.counted(len(expired.objects), 'file')} ({size}) will be removed"
+            ),
+            screen.paragraph(f"Only restore points before {since} need them."),
+        )
 
     def agree(expired: "Expired") -> None:
         output.aside(plan(expired))
@@ -235,12 +269,20 @@ def prune_command(
         kept = msgspec.to_builtins(expired.kept)
         output.value(removed | {"since_ms": expired.since_ms, "dry_run": dry_run, "kept": kept})
         return
-    for group in expired.kept:
-        output.text(f"kept     {len(group.objects)} older objects: {group.why}; --json lists them")
-    if dry_run:
-        output.text(f"{plan(expired)}; nothing was removed")
-    else:
-        output.text(f"removed  {len(expired.objects)} objects, {units.human_bytes(expired.size)}")
+    files, size = units.counted(len(expired.objects), "file"), units.human_bytes(expired.size)
+    removed_text = screen.headline(f"Removed {files} ({size})", "green")
+    notes = (
+        f"Kept {units.counted(len(group.objects), 'older file')}: {group.why}. "
+        "Use --json to list all."
+        for group in expired.kept
+    )
+    output.text(
+        screen.sections(
+            removed_text if expired.objects and not dry_run else plan(expired),
+            screen.lines(*map(screen.paragraph, notes)),
+            screen.DRY_RUN if dry_run else "",
+        )
+    )
 
 
 command.add_command(archive_missing.command)

@@ -7,7 +7,7 @@ import click
 from click.core import ParameterSource
 
 from sturdis.access.local import clock
-from sturdis.cli.shared import in_cluster
+from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared.options import (
     AGE,
     ReachOptions,
@@ -17,10 +17,9 @@ from sturdis.cli.shared.options import (
     reach_options,
     store_argument,
 )
-from sturdis.cli.shared.output import Output, hanging
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
 from sturdis.cli.shared.targets import TargetCommand
-from sturdis.cli.shared.terminal import paint
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.model.commands import PLAIN
 from sturdis.text import units
@@ -38,12 +37,7 @@ SHOWN = 5
 MOST_LINES = 12
 """Maximum number of (queue, state) lines printed for each loss."""
 
-RAN = {
-    "yes": "which have run",
-    "no": "",
-    "perhaps": "which workers had",
-    "unknown": "which may have run since",
-}
+RAN = {"yes": "yes", "no": "no", "perhaps": "was active", "unknown": "unknown"}
 
 
 @click.command("missing", cls=TargetCommand)
@@ -123,7 +117,7 @@ def command(
         elif reached is None:
             report = missing.search(request, None, export, show_copying)
         else:
-            reached.require_one_server("archive missing", "leave the target out")
+            reached.require_one_server("archive missing", "omit the address")
             with reached.link() as live:
                 wait_for_archiver(output, store, live)  # only the stream shows the latest deletions
                 report = missing.search(request, live, export, show_copying)
@@ -136,7 +130,7 @@ def _print(output: Output, report: "Report", export: Path | None, advice: "Advic
         groups = [_values(group, ids) for group, ids in report.ids.items()]
         output.value([*groups, *_unlisted(report)])
     else:
-        output.text("\n".join(_lines(report, export, advice)))
+        output.text(_text(report, export, advice))
 
 
 def _values(group: "Group", ids: list[str]) -> dict[str, object]:
@@ -167,42 +161,63 @@ def _unlisted(report: "Report") -> "Iterator[dict[str, object]]":
                 yield values | queue | {"jobs": jobs.jobs}
 
 
-def _lines(report: "Report", export: Path | None, advice: "Advice") -> "Iterator[str]":
+def _text(report: "Report", export: Path | None, advice: "Advice") -> str:
+    from sturdis.cli.restore.queues import fate_lines
+
+    outcomes = report.found.outcomes if report.found else ()
+    if jobs := sum(map(len, report.ids.values())):
+        headline = screen.headline(f"{units.counted(jobs, 'job is', 'jobs are')} missing", "red")
+    elif report.has_missing:
+        headline = screen.headline("Data is missing", "red")
+    else:
+        nothing = "No jobs are missing any more" if outcomes else "No jobs are missing"
+        headline = screen.headline(nothing, "green")
+    schedulers = (
+        f"Missing schedulers in {queue.short}: {_ids(names)}"
+        for queue, names in [*report.schedulers.items()][:MOST_LINES]
+    )
+    where = (advice.store, advice.target, advice.options)
+    losses = (f"{loss}: {loss.advice(*where)}" for loss in report.losses)
+    saved = ""
+    if report.saved is not None:
+        saved = screen.suggestion(
+            f"Saved {units.counted(report.saved, 'job')}, with schedulers and settings. To restore "
+            "them, run:",
+            PLAIN.sturdis("queues", "restore", "--target", "ADDRESS", str(export)),
+        )
+    return screen.sections(
+        headline,
+        *_tables(report),
+        screen.lines(*map(screen.paragraph, schedulers)),
+        *(screen.advice(units.capitalized(problem)) for problem in (*report.problems, *losses)),
+        screen.lines(*map(screen.paragraph, fate_lines(outcomes) if export else ()), saved),
+    )
+
+
+def _tables(report: "Report") -> "Iterator[str]":
+    """Yield a table of the missing jobs for each loss."""
     from itertools import groupby
 
-    from sturdis.cli.restore.queues import fate_lines
     from sturdis.data.archive.layout import shown_time
 
     for gap, groups in groupby(report.ids.items(), lambda pair: pair[0].gap):
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
-        when = f"there at {since}, and not at {until}"
+        when = f"Lost between {since} and {until}:"
         if gap.since_ms == gap.until_ms or gap.cause != "restart":
-            when = f"taken by the {gap.cause} seen at {since}"
-        yield f"{paint('missing', 'red')}  {when}:"
-        shown = [_line(group, ids) for group, ids in groups]
-        yield from shown[:MOST_LINES]
-        if len(shown) > MOST_LINES:
-            yield f"  {len(shown) - MOST_LINES:,} more states and queues; --json shows all"
-    for queue, names in [*report.schedulers.items()][:MOST_LINES]:
-        yield f"  {queue}: schedulers: {units.listed([*map(units.printable, names)], SHOWN)}"
-    outcomes = report.found.outcomes if report.found else ()
-    where = (advice.store, advice.target, advice.options)
-    for problem in (
-        *report.problems,
-        *(f"{loss}: {loss.advice(*where)}" for loss in report.losses),
-    ):
-        yield hanging([f"{paint('problem', 'red')}  {problem}"])
-    if not report.has_missing:
-        yield "nothing is missing any more" if outcomes else "the archive shows no missing jobs"
-    if export:
-        yield from fate_lines(outcomes)
-    if report.saved is not None:
-        restore = PLAIN.sturdis("queues", "restore", "--target", "ADDRESS", str(export))
-        yield f"saved    {report.saved:,} jobs, schedulers and settings. To put them back:"
-        yield f"         {restore}"
+            when = f"Lost in the {gap.cause} seen at {since}:"
+        rows = [
+            (group.queue.short, group.state, f"{len(ids):,}", RAN[group.ran], _ids(ids))
+            for group, ids in groups
+        ]
+        more = units.counted(len(rows[MOST_LINES:]), "more row")
+        yield screen.lines(
+            screen.paragraph(when),
+            screen.table(
+                ("queue", "state", "jobs", "ran", "IDs"), rows[:MOST_LINES], right={"jobs"}
+            ),
+            f"Not shown: {more}. Use --json to list all." if rows[MOST_LINES:] else "",
+        )
 
 
-def _line(group: "Group", ids: list[str]) -> str:
-    names = units.listed([units.printable(name) for name in ids], SHOWN)
-    ran = f", {RAN[group.ran]}" if RAN[group.ran] else ""
-    return f"  {group.queue}: {len(ids):,} {group.state}{ran}: {names}"
+def _ids(names: list[str]) -> str:
+    return units.listed([units.printable(name) for name in names], SHOWN)

@@ -1,18 +1,18 @@
 """Prints an archiver's notices, as text or JSON."""
 
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from msgspec import structs, to_builtins
 
-from sturdis.cli.shared.output import Output, labelled
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.terminal import paint
 from sturdis.data.archive import notices
 from sturdis.data.archive.layout import shown_time
 from sturdis.data.archive.notices import Notice
 from sturdis.text import units
-from sturdis.text.pasteable import commands_last
 
 if TYPE_CHECKING:
     from sturdis.data.archive.cost import Estimate
@@ -72,41 +72,52 @@ def cost_values(estimate: "Estimate") -> dict[str, object]:
     return {f"{name}_a_day": cost for name, cost in to_builtins(estimate).items()}
 
 
-def cost_lines(estimate: "Estimate", of_each_job: int = 0) -> Iterator[str]:
-    """Yield what a backup sends in a day."""
+def cost_text(estimate: "Estimate", of_each_job: int = 0) -> str:
+    """Return what a backup sends in a day."""
     commands, requests, uploads = estimate.commands, estimate.requests, estimate.uploads
-    yield (
-        f"sends    about {commands.idle:,} commands a day while no job changes, "
-        f"and {requests.idle:,} requests to the store"
+    more = f" (plus {of_each_job} per job)" if of_each_job else ""
+    loads = (
+        ("Idle", f"{commands.idle:,} Redis commands, {requests.idle:,} storage requests"),
+        (
+            "Busy",
+            (
+                f"{commands.busy:,} Redis commands{more}, {requests.busy:,} storage requests "
+                f"({uploads.busy:,} uploads)"
+            ),
+        ),
     )
-    more = f", and {of_each_job} more for each job" if of_each_job else ""
-    yield f"         up to {commands.busy:,} if all queues are busy{more}"
-    yield f"         and then {requests.busy:,} requests, of which {uploads.busy:,} are uploads"
+    return screen.lines("archive: estimated daily load", screen.fields(loads, screen.INDENT))
+
+
+def _with_reason(what: str, why: str) -> str:
+    """Return a log entry that is never wrapped, because deploy/apply/archiver.py parses it."""
+    return f"{what}\n  Reason: " + why.replace("\n", "\n    ")
 
 
 def _sentence(notice: Notice) -> str:
     match notice:
         case notices.Unguarded(store=store):
             return (
-                f"{store} does not support If-None-Match: make sure that no second archiver writes "
-                "there, since they could overwrite each other"
+                f"{store} does not support If-None-Match. Make sure that no second backup process "
+                "writes there, because they could overwrite each other's files"
             )
         case notices.Encrypted(recipients=recipients, dropped=dropped):
             before = f", and no longer for {', '.join(dropped)}" if dropped else ""
-            return f"encrypted for {', '.join(recipients)}{before}; a lost key is a lost backup"
+            warning = "Without the key, the backup cannot be restored"
+            return f"encrypted for {', '.join(recipients)}{before}. {warning}"
         case notices.Waiting(seconds=seconds):
-            return f"waiting up to {units.lasting(seconds)} for the store's other archiver to end"
+            return f"waiting up to {units.lasting(seconds)} for another backup process to exit"
         case notices.HeartbeatFailed(why=why):
             return f"warning: the heartbeat failed: {why}"
         case notices.SnapshotBegun(server=server, keys=keys):
-            return f"storing a snapshot of {server} with {keys} keys"
+            return f"storing a snapshot of {server} with {units.counted(keys, 'key')}"
         case notices.Followed(anew=True):
-            return "the snapshot is stored; every write follows"
+            return "the snapshot is stored, and every write is now backed up"
         case notices.Followed(time_ms=time_ms):
-            return f"goes on from {shown_time(time_ms)}"
+            return f"resuming from {shown_time(time_ms)}"
         case notices.Interrupted(what=what, why=why):
-            behind = paint("falls behind", "red", sys.stderr)
-            return f"{behind}, and tries again: {what}\n{labelled('why:', why, ' ' * 9)}"
+            behind = paint("falling behind", "red", sys.stderr)
+            return _with_reason(f"{behind}, retrying: {what}", why)
         case notices.Recovered(seconds=seconds):
             again = paint("up to date", "green", sys.stderr)
             return f"{again} again, after {units.lasting(seconds)}"
@@ -133,12 +144,9 @@ def _with_advice(
     | notices.Unbounded
     | notices.MaintenanceFailed,
 ) -> str:
-    has_ended = isinstance(notice, notices.Failed)
-    label = paint("ended", "red", sys.stderr) if has_ended else "warning"
+    label = "error" if isinstance(notice, notices.Failed) else "warning"
     label = "maintenance" if isinstance(notice, notices.MaintenanceFailed) else label
-    do = commands_last(notice.do)
-    lines = (labelled("why:", notice.why, " " * 9), labelled("do:", do, " " * 9))
-    return "\n".join((f"{label}: {notice.what}", *lines))
+    return screen.problem(label, "", notice.what, why=notice.why, fix=notice.do, stream=sys.stderr)
 
 
 def _of_renewal(
@@ -147,8 +155,8 @@ def _of_renewal(
     match notice:
         case notices.Scheduled(every_seconds=every, keep_seconds=keep):
             return (
-                f"every {units.lasting(every)}: a proof, a snapshot, and pruning of what is older "
-                f"than {units.lasting(keep)} (--keep)"
+                f"a restore test and a snapshot run every {units.lasting(every)}. Restore points "
+                f"older than {units.lasting(keep)} are then pruned (--keep)"
             )
         case notices.Renewed(time_ms=time_ms, size=size):
             return (
@@ -156,21 +164,24 @@ def _of_renewal(
             )
         case notices.Removed(objects=objects, size=size, since_ms=since_ms):
             since = shown_time(since_ms)
-            return f"removed {objects} objects, {units.human_bytes(size)}, older than {since}"
+            files = units.counted(objects, "file")
+            return f"removed {files} ({units.human_bytes(size)}) older than {since}"
         case notices.NotRenewed(what=what, why=why):
-            reason = labelled("why:", why, " " * 9)
-            return f"proven, but the snapshot or pruning failed: {what}\n{reason}"
+            failure = f"restore test passed, but the snapshot or pruning failed: {what}"
+            return _with_reason(failure, why)
 
 
 def _of_restore(notice: notices.ServerRestored | notices.Proven | notices.RestoreFailed) -> str:
     match notice:
         case notices.ServerRestored(keys=keys, time_ms=time_ms, paused=paused):
-            after = "; what it wrote later is lost, so its queues are paused" if paused else ""
-            return f"the server has its data back as of {shown_time(time_ms)}: {keys} keys{after}"
+            after = ". Later writes are lost, so its queues are paused" if paused else ""
+            restored = units.counted(keys, "key")
+            return f"restored {restored} into the server, as of {shown_time(time_ms)}{after}"
         case notices.Proven(proof=proof) if proof.differences:
-            differences = "\n".join(f"         {difference}" for difference in proof.differences)
-            return f"{paint('not what the server has', 'red', sys.stderr)}\n{differences}"
+            failed = paint("restore test failed", "red", sys.stderr)
+            return f"{failed}\n{screen.bullets(proof.differences)}"
         case notices.Proven(proof=proof):
-            return f"proven: {proof.keys} keys and {proof.jobs} jobs are as on the server"
+            keys_text, jobs = units.counted(proof.keys, "key"), units.counted(proof.jobs, "job")
+            return f"restore test passed: {keys_text} and {jobs} match the server"
         case notices.RestoreFailed(what=what, why=why):
-            return f"a restore failed, and is tried again: {what}\n{labelled('why:', why, ' ' * 9)}"
+            return _with_reason(f"a restore failed, retrying: {what}", why)

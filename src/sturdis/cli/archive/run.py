@@ -217,7 +217,7 @@ def _follow_if_possible(
             is_new = not storage.require_usable(store).times
         except ArchiveError:  # a store with a replication stream cannot switch to exports
             raise error from None
-        reason = f"{error.what} ({error.why})" if is_new else f"{store} holds exports"
+        reason = f"{error.what} ({error.why})" if is_new else f"{store} is a backup in export mode"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
         output.event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
         if is_new and error.code == "archive.no_room":
@@ -278,7 +278,7 @@ def _printing(
     output: Output, every: float, listener: Callable[[object], None]
 ) -> "Callable[[Notice], None]":
     """Return a function that prints notices, and the costs once the server is followed."""
-    from sturdis.cli.archive.notices import cost_lines, cost_values, printing
+    from sturdis.cli.archive.notices import cost_text, cost_values, printing
     from sturdis.data.archive import cost
     from sturdis.data.archive.notices import Followed
 
@@ -291,7 +291,7 @@ def _printing(
         if isinstance(notice, Followed) and not has_begun:
             has_begun, estimate = True, cost.of_stream(every)
             values = {"event": "archive-cost", **cost_values(estimate)}
-            output.event(values, "\n".join(cost_lines(estimate)))
+            output.event(values, cost_text(estimate))
 
     return notify
 

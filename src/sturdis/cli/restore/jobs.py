@@ -14,12 +14,15 @@ from sturdis.access.bullmq.restore.plan import LOST, FailedChild, Plan
 from sturdis.access.bullmq.restore.run import Restored
 from sturdis.access.bullmq.restore.targets import Options
 from sturdis.access.bullmq.restore_file import Saved, read
+from sturdis.access.bullmq.rules import INTERRUPTED
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.cli.queues.changes import logged
+from sturdis.cli.restore.counts import WAS_ACTIVE, Counts
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared import progress, screen
 from sturdis.cli.shared.output import Output
+from sturdis.data.restore.queues.outcomes import Outcome
 from sturdis.errors import CHECK_FAILED, OK
 from sturdis.health.doctor.judge.advice import queue_task
 from sturdis.model.bullmq.queues import Queue, queue_values
@@ -74,6 +77,23 @@ class Origin:
     """For a named file, the command line to repeat with further options; otherwise empty."""
     conclude: Callable[[Link], None] = lambda _link: None
     """Called after the last job is written."""
+    outcomes: Sequence[Outcome] | None = None
+    """For a restore from a backup, the fates of the jobs."""
+    listed: int | None = None
+    """The number of jobs with which the restored loss is listed."""
+
+    def counts(self, plan: Plan) -> Counts | None:
+        """Return a plan's jobs as the list of losses counts them; None for a named file."""
+        return None if self.outcomes is None else Counts.of(plan, self.outcomes)
+
+
+@dataclass(frozen=True)
+class Done:
+    """The result of a restore or a dry run, ready to be printed."""
+
+    status: int
+    values: dict[str, object]
+    text: str
 
 
 def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> int:
@@ -82,6 +102,13 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     The status is `CHECK_FAILED` if the file is the undo of a command such as `queues remove`, and
     something could not be put back.
     """
+    done = perform(output, server, path, origin, choices)
+    output.answer(done.values, done.text)
+    return done.status
+
+
+def perform(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> Done:
+    """Like `run`, but leave printing the result to the caller."""
     saved = origin.saved or read(path)
     options = Options(origin.again, choices.release, choices.new_ids, choices.source_db)
     refusal = f"{server.name} does not allow reading its queues"
@@ -98,9 +125,8 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
     values = {"target": server.name, "dry_run": choices.dry_run, **origin.values}
     values |= plan_values(plan, origin)
     if choices.dry_run:
-        output.answer(values, screen.sections(shown_plan, screen.DRY_RUN))
-        return OK
-    result, mapping = Restored.of(plan), None
+        return Done(OK, values, screen.sections(shown_plan, screen.DRY_RUN))
+    result, mapping, counts = Restored.of(plan), None, origin.counts(plan)
     # Even with nothing to restore, --yes records on the server which jobs were replaced by newer
     # ones with the same deduplication id.
     if plan.is_empty and not (plan.duplicates and choices.yes):
@@ -117,15 +143,19 @@ def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Ch
         if taken_meanwhile := set(result.renamed) - set(plan.renamed):
             mapping = _write_mapping(output, server, [*taken_meanwhile], mapping)
         closing = () if plan.is_empty else origin.closing
-        summary = screen.sections(
-            _result_headline(result),
-            notes_text((*_summary(result, origin, mapping, server.commands), *closing)),
-        )
+        notes = (*_summary(result, origin, mapping, server.commands), *closing)
+        if counts:
+            also = counts.also(result.schedulers, has_settings=bool(plan.settings))
+            notes = (also, *_were_active(counts, server.commands), *notes)
+        summary = screen.sections(_result_headline(result, counts), notes_text(filter(None, notes)))
     for warning in _warnings(result):
         output.warning(warning)
-    output.answer(values | _result_values(result, origin, mapping), summary)
+    values |= _result_values(result, origin, mapping)
+    if counts and counts.unfinished:
+        values["unfinished_jobs"] = max(0, result.back - counts.others)
     is_incomplete = result.conflicts or result.duplicates or result.uncertain or result.not_undone
-    return CHECK_FAILED if is_incomplete and not saved.reasons <= {*LOST} else OK
+    status = CHECK_FAILED if is_incomplete and not saved.reasons <= {*LOST} else OK
+    return Done(status, values, summary)
 
 
 def _restore(
@@ -167,15 +197,19 @@ def _write_mapping(
 
 def plan_text(plan: Plan, origin: Origin, commands: Commands = PLAIN) -> str:
     """Return what a restore changes, and what it leaves out."""
-    total, by_queue = plan.jobs.total(), [*_by_queue(plan).items()]
+    if counts := origin.counts(plan):
+        total, table = counts.main, counts.table(SHOWN_QUEUES)
+    else:
+        rows = (
+            (str(queue), f"{sum(states.values()):,}", _by_state(states))
+            for queue, states in [*_by_queue(plan).items()][:SHOWN_QUEUES]
+        )
+        total = plan.jobs.total()
+        table = screen.table(("queue", "jobs", "states"), rows, right={"jobs"})
     headline = f"{counted(total, 'job')} will be restored" if total else "No jobs to restore"
-    rows = (
-        (str(queue), f"{sum(states.values()):,}", _by_state(states))
-        for queue, states in by_queue[:SHOWN_QUEUES]
-    )
     return screen.sections(
         screen.lines(screen.headline(headline), notes_text(origin.heading)),
-        screen.table(("queue", "jobs", "states"), rows, right={"jobs"}),
+        table,
         notes_text((*plan_lines(plan, origin, commands), *origin.notes)),
     )
 
@@ -197,14 +231,11 @@ def plan_lines(
     plan: Plan, origin: Origin | None = None, commands: Commands = PLAIN
 ) -> Iterator[str]:
     """Yield the notes on what the table of a plan does not show."""
-    if more := [*_by_queue(plan).values()][SHOWN_QUEUES:]:
-        jobs = counted(sum(sum(states.values()) for states in more), "job")
-        yield f"Not shown: {jobs} in {counted(len(more), 'more queue')}. Use --json to list all."
-    if plan.schedulers:
-        yield f"{counted(plan.schedulers, 'scheduler')} will be restored."
-    if plan.settings:
-        queues = counted(len(plan.settings), "queue")
-        yield f"Missing settings or job ID counters will be restored for {queues}."
+    if origin and (counts := origin.counts(plan)):
+        also = counts.also(plan.schedulers, has_settings=bool(plan.settings))
+        yield from filter(None, (also, counts.difference(origin.listed)))
+    else:
+        yield from _beside_jobs(plan)
     for queue in plan.pauses:
         yield (
             f"{queue} will be paused, as it was before. Use `{sturdis()} queues resume` to "
@@ -215,6 +246,34 @@ def plan_lines(
         yield f"{fixes} will be undone, unless that was done already or the jobs have run."
     yield from _exceptions(plan, origin or Origin())
     yield from _waiting_parents(plan.failed_children, commands)
+
+
+def _beside_jobs(plan: Plan) -> Iterator[str]:
+    if more := [*_by_queue(plan).values()][SHOWN_QUEUES:]:
+        jobs = counted(sum(sum(states.values()) for states in more), "job")
+        yield f"Not shown: {jobs} in {counted(len(more), 'more queue')}. Use --json to list all."
+    if plan.schedulers:
+        yield f"{counted(plan.schedulers, 'scheduler')} will be restored."
+    if plan.settings:
+        queues = counted(len(plan.settings), "queue")
+        yield f"Missing settings or job ID counters will be restored for {queues}."
+
+
+def _were_active(counts: Counts, commands: Commands) -> Iterator[str]:
+    """Yield how to review the interrupted jobs. A blind retry would repeat finished work."""
+    queues = [queue for queue, states in counts.by_queue.items() if states[WAS_ACTIVE]]
+    if not queues:
+        return
+    jobs = counted(counts.states[WAS_ACTIVE], "job was active, and is", "jobs were active, and are")
+    yield (
+        f'{jobs} now in "failed". Check whether the work was done, then retry the rest with '
+        "`queues retry`. To list these jobs, run:"
+    )
+    reason = INTERRUPTED.partition(";")[0]
+    for queue in queues[:SHOWN]:
+        yield f"  {queue_task(commands, 'find', queue, '--reason', reason)}"
+    if more := [queue.short for queue in queues[SHOWN:]]:
+        yield f"Do the same for {units.listed(more, SHOWN_QUEUES)}."
 
 
 def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Iterator[str]:
@@ -286,7 +345,10 @@ def _left_out(result: Restored, origin: Origin, verb: str) -> Iterator[str]:
         yield advice("--again", "To restore them even if they have run")
 
 
-def _result_headline(result: Restored) -> str:
+def _result_headline(result: Restored, counts: Counts | None) -> str:
+    if counts:
+        jobs = max(0, result.back - counts.others)
+        return screen.headline(f"Restored {counted(jobs, 'job')}", "green")
     schedulers = f" and {counted(result.schedulers, 'scheduler')}" if result.schedulers else ""
     return screen.headline(f"Restored {counted(result.back, 'job')}{schedulers}", "green")
 
@@ -359,8 +421,10 @@ def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
 def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
     """Return a plan for JSON."""
     origin, by_queue, saved = origin or Origin(), _by_queue(plan), plan.saved
+    counts = origin.counts(plan)
     return {
         "jobs": plan.jobs.total(),
+        **({"unfinished_jobs": counts.unfinished} if counts else {}),
         "counts": sum(map(Counter, by_queue.values()), Counter[str]()),
         "queues": [queue_values(queue) | {"counts": states} for queue, states in by_queue.items()],
         "schedulers": plan.schedulers,

@@ -1,22 +1,21 @@
-"""`sturdis restore STORE --into SERVER` alone: lists the losses, and asks which to undo."""
+"""`sturdis restore STORE --into SERVER` alone: lists the losses, and asks which to restore."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import click
 
-from sturdis.cli.shared.output import Output, hanging
+from sturdis.cli.archive import loss_screen
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.output import CancelledError, Output
 from sturdis.data.archive.interface import Loss, Status
-from sturdis.data.archive.losses import restore_command, target_for
-from sturdis.data.restore import times
 from sturdis.data.restore.queues.offer import Offer
-from sturdis.errors import UsageError
+from sturdis.errors import SturdisError
 from sturdis.model.address import without_passwords
-from sturdis.model.bullmq.queues import queue_values
 from sturdis.text import units
 
-SHOWN_QUEUES = 5
-"""Maximum number of queues named for one loss; JSON has all."""
+MOST_IN_TURN = 5
+"""Up to this many certain losses are offered one after the other, without asking which."""
 
 
 @dataclass(frozen=True)
@@ -28,55 +27,63 @@ class Listing:
     """Options from the command line, which each suggested command repeats."""
 
     def command(self, loss: Loss) -> str:
-        """Return the command that undoes one loss."""
-        advice = self.status.advice
-        into = (target_for(advice.target, loss.queues), *advice.options)
-        point = (loss.point, "--only", *self.options)
-        return restore_command(advice.store, loss.named_queues, into, point)
+        """Return the command that restores one loss."""
+        return loss_screen.restore_command(loss, self.status.advice, self.options)
 
-    def text(self, offer: Offer, *, with_commands: bool) -> str:
-        """Return the backup's warnings and the numbered list of losses."""
-        lines = [f"from     {self.status.advice.store}"]
-        lines += [f"warning  {fault.message}" for fault in self.status.faults]
-        lines += [f"note     {note}" for note in self.status.notes]
-        if offer.earlier:
+    def text(self, offer: Offer) -> str:
+        """Return the losses with the command for each, and the backup's warnings."""
+        certain = [loss for loss in offer.losses if loss.is_certain]
+        purpose = "To restore a loss, run its command:" if certain[1:] else "Restore the jobs:"
+        return screen.sections(
+            _overview(offer, certain),
+            screen.suggestion(purpose, *map(self.command, certain)) if certain else "",
+            self.uncertain_text([loss for loss in offer.losses if not loss.is_certain]),
+            self.warnings(offer),
+        )
+
+    def uncertain_text(self, losses: Sequence[Loss]) -> str:
+        """Return why losses are restored only on request, and the command for each."""
+        return screen.lines(
+            *(
+                screen.suggestion(
+                    f"{loss_screen.remark(loss)}\nTo restore it anyway, run:", self.command(loss)
+                )
+                for loss in losses
+            )
+        )
+
+    def warnings(self, offer: Offer | None = None) -> str:
+        """Return the faults and notes of the backup."""
+        notes = [*self.status.notes]
+        if offer and offer.earlier:
             earlier = units.counted(len(offer.earlier), "earlier deletion")
-            lines.append(f"note     {earlier} raised no alarm either; --json lists all")
-        for number, loss in enumerate(offer.losses, start=1):
-            parts = [*_described(loss), *([self.command(loss)] if with_commands else [])]
-            lines.append(f"{f'loss {number}':8} " + "\n".join(parts))
-        if not offer.losses:
-            lines.append("losses   none: all that the backup has seen are undone or accepted")
-        return hanging(lines)
+            notes.append(f"{earlier} raised no alert either. Use --json to list all.")
+        faults = loss_screen.faults_text(self.status.faults, "warning")
+        return screen.sections(faults, loss_screen.notes_text(notes))
 
     def values(self, offer: Offer) -> dict[str, object]:
         """Return the losses and the backup's warnings for JSON."""
         status = self.status
         losses = [
-            {
-                "id": loss.id,
-                "time_ms": loss.time_ms,
-                "kind": loss.kind or None,
-                "queues": [queue_values(queue) for queue in loss.queues],
-                "jobs": loss.jobs,
-                "certain": loss.is_certain,
-                "quiet": loss.is_quiet,
-                "description": loss.description,
-                "to": loss.point,
-                "command": self.command(loss),
-            }
+            loss_screen.values(loss, status.advice, self.options)
             for loss in (*offer.earlier, *offer.losses)
         ]
-        doubts = {"problems": [fault.message for fault in status.faults], "notes": status.notes}
+        doubts = {"problems": [str(fault) for fault in status.faults], "notes": status.notes}
         return {"store": status.advice.store, "losses": losses, **doubts}
 
     def print_only(self, output: Output, offer: Offer) -> int:
-        """Print the undo command for each loss, then the refusal; return the exit status."""
-        assert offer.refusal is not None  # noqa: S101  otherwise all data is restored
+        """Print the command for each loss, and why nothing was restored; return the exit code."""
+        refusal = offer.refusal
+        assert refusal is not None  # noqa: S101  otherwise all data is restored
         if not output.json:
-            output.text(self.text(offer, with_commands=True))
-        output.error(offer.refusal, self.values(offer))
-        return offer.refusal.exit_status
+            output.text(self.text(offer))
+            output.aside("")
+        # A list is not an error, and neither is the backup mode.
+        if not output.json and (offer.losses or refusal.code == "archive.foreign"):
+            output.aside(_explained(refusal))
+        else:
+            output.error(refusal, self.values(offer))
+        return refusal.exit_status
 
     def print_dry_run(self, output: Output, offer: Offer, point: Mapping[str, object]) -> None:
         """Print the losses as the result of a dry run. `point` has further fields for JSON."""
@@ -87,29 +94,36 @@ class Listing:
             output.error(refusal, {**point, **self.values(offer)})
             return
         if offer.losses:
-            advice = "to restore a loss, run its command without --dry-run"
+            advice = screen.paragraph("To restore a loss, run its command without --dry-run.")
         else:
-            reason = without_passwords(f"{refusal.what}: {refusal.why}")
-            steps = without_passwords(refusal.do, keep_users=True)
-            advice = f"without --dry-run, this command fails: {reason}\n{steps}"
-        output.text(self.text(offer, with_commands=True))
-        output.text(hanging([f"dry run  nothing was written\n{advice}"]))
+            advice = _explained(refusal, "without --dry-run, this command fails: ")
+        output.text(screen.sections(self.text(offer), screen.lines(screen.DRY_RUN, advice)))
 
     def ask(self, output: Output, offer: Offer, *, is_dry_run: bool = False) -> list[Loss]:
-        """Show the losses, and return those that the user chooses.
+        """Show the losses, and return those whose plans the user gets to see.
 
         Raises:
-            UsageError: `usage.not_agreed`: none was chosen, and this is not a dry run.
+            CancelledError: `usage.not_agreed`: none was chosen, and this is not a dry run.
         """
-        output.text(self.text(offer, with_commands=False), err=True)
+        certain = [loss for loss in offer.losses if loss.is_certain]
+        if 0 < len(certain) <= MOST_IN_TURN:
+            uncertain = self.uncertain_text([loss for loss in offer.losses if not loss.is_certain])
+            text = screen.sections(_overview(offer, certain), uncertain, self.warnings(offer))
+            output.text(f"{text}\n", err=True)
+            return certain
+        text = screen.sections(
+            _overview(offer, offer.losses, is_numbered=True), self.warnings(offer)
+        )
+        output.text(f"{text}\n", err=True)
+        is_all = len(offer.default) == len(offer.losses) > 1
         numbers: list[int] = click.prompt(
-            "Undo which? (numbers, all or none)",
-            default=str(offer.default or "none"),
+            "Restore which? (numbers, all or none)",
+            default="all" if is_all else " ".join(map(str, offer.default)) or "none",
             value_proc=lambda answer: parse_choice(answer, len(offer.losses)),
             err=True,
         )
         if not numbers and not is_dry_run:
-            raise UsageError(
+            raise CancelledError(
                 "usage.not_agreed",
                 "nothing was restored",
                 why="no loss was chosen",
@@ -119,17 +133,30 @@ class Listing:
         return [offer.losses[number - 1] for number in numbers]
 
 
-def _described(loss: Loss) -> Iterator[str]:
-    jobs = "jobs not counted" if loss.jobs is None else units.counted(loss.jobs, "job")
-    names = units.listed([str(queue) for queue in loss.queues], SHOWN_QUEUES)
-    kind = loss.kind or "cause unknown"
-    yield f"{times.shown(loss.time_ms)}  {kind}: {jobs}{f' of {names}' if names else ''}"
-    if loss.is_quiet:
-        yield f"no alarm: {loss.description}"
-    elif not loss.is_certain:
-        yield f"not certain: {loss.description}"
-    elif loss.jobs is None:
-        yield loss.description
+def _overview(offer: Offer, explained: Sequence[Loss], *, is_numbered: bool = False) -> str:
+    """Return the headline, the table, and the remarks on the losses in `explained`."""
+    certain = [loss for loss in offer.losses if loss.is_certain]
+    if not offer.losses:
+        headline = screen.headline("No lost jobs found")
+    elif not certain:
+        headline = screen.headline("Redis may have lost jobs", "yellow")
+    elif any(loss.jobs is None for loss in certain):
+        headline = screen.headline("Redis has lost data that the backup contains", "red")
+    else:
+        jobs = units.counted(sum(loss.jobs or 0 for loss in certain), "unfinished job")
+        headline = screen.headline(f"Redis has lost {jobs}", "red")
+    return screen.sections(
+        headline,
+        loss_screen.table(offer.losses, is_numbered=is_numbered),
+        screen.lines(*(screen.paragraph(loss_screen.remark(loss)) for loss in explained)),
+    )
+
+
+def _explained(refusal: SturdisError, start: str = "") -> str:
+    """Return a refusal as plain sentences."""
+    reason = without_passwords(f"{start}{refusal.what}: {refusal.why}")
+    steps = units.capitalized(without_passwords(refusal.do, keep_users=True))
+    return screen.lines(screen.paragraph(loss_screen.sentence(reason)), screen.advice(steps))
 
 
 def parse_choice(answer: str, count: int) -> list[int]:

@@ -1,10 +1,8 @@
 """`sturdis restore`: point-in-time restore of a whole server, or of single queues."""
 
-import dataclasses
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +11,8 @@ from click.core import ParameterSource
 
 from sturdis.access.local import clock
 from sturdis.cli.restore import replace as restore_replace
-from sturdis.cli.shared import in_cluster
+from sturdis.cli.restore.typed import Typed
+from sturdis.cli.shared import in_cluster, screen
 from sturdis.cli.shared import output as cli_output
 from sturdis.cli.shared.options import (
     dry_run_option,
@@ -27,55 +26,21 @@ from sturdis.cli.shared.options import (
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying, spinner
 from sturdis.cli.shared.targets import TargetCommand, refuse_addresses, several_targets
-from sturdis.errors import OK, SturdisError, TargetError, UsageError
-from sturdis.model.commands import PLAIN, option_words
+from sturdis.errors import OK, SturdisError, UsageError
+from sturdis.model.commands import PLAIN
 from sturdis.text.invocation import sturdis
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from sturdis.access.reach.reached import Reached
     from sturdis.cli.restore.losses import Listing
-    from sturdis.data.archive.interface import Loss
+    from sturdis.cli.restore.recovery import Recovery
     from sturdis.data.restore.plan import Wanted
-    from sturdis.data.restore.points import AmbiguousError, Resolved
-    from sturdis.data.restore.queues.run import Source
+    from sturdis.data.restore.points import Resolved
     from sturdis.data.restore.run import Destination, Restored
-    from sturdis.model.target import TargetRequest
-
-SHOWN_FLUSHES = 3
-"""Maximum number of other flushes mentioned besides the chosen one."""
 
 _QUEUE_OPTIONS = ("include_removed", "new_ids", "rerun_active", "again", "release", "only")
 
 _ONLY_QUEUES = ("archive.foreign", "target.in_use", "target.not_allowed", "target.refused")
 """Error codes that rule out a restore of all data, but still allow restoring lost jobs."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class _Typed:
-    """The parsed options of `restore`."""
-
-    store: str
-    moment: str
-    place: str | None
-    """--into, or the target."""
-    is_server: bool
-    queue: "Sequence[str]"
-    all_queues: bool
-    only: bool
-    replace: bool
-    include_removed: bool
-    new_ids: bool
-    rerun_active: bool
-    again: bool
-    release: int | None
-    pause: bool | None
-    server: str | None
-    dry_run: bool
-    yes: bool
-    target: Callable[[], "TargetRequest"]
-    """Returns the server that `place` names, or else the default one."""
 
 
 @click.command(cls=TargetCommand)
@@ -94,6 +59,13 @@ class _Typed:
     metavar="DIR|ADDRESS",
     help="Where to restore: a server, or a new or empty directory. A full restore needs an empty "
     "server.",
+)
+@click.option(
+    "--loss",
+    multiple=True,
+    metavar="ID",
+    help="Restore the loss with this ID from `archive status`, or all to restore every loss that "
+    "raises an alert. Can be repeated.",
 )
 @click.option(
     "--queue",
@@ -117,19 +89,19 @@ class _Typed:
     "--include-removed",
     is_flag=True,
     help="Also restore jobs that were deleted with job.remove(), or that disappeared while the "
-    "backup was not running. Requires --queue or --all-queues.",
+    "backup was not running. Not for a full restore.",
 )
 @click.option(
     "--new-ids",
     is_flag=True,
-    help="Also restore jobs whose custom ID or deduplication ID has been reused. Requires --queue "
-    "or --all-queues.",
+    help="Also restore jobs whose custom ID or deduplication ID has been reused. Not for a full "
+    "restore.",
 )
 @click.option(
     "--rerun-active",
     is_flag=True,
-    help="Run jobs again that were active, instead of restoring them as failed. Requires --queue "
-    "or --all-queues.",
+    help="Run jobs again that were active, instead of restoring them as failed. Not for a full "
+    "restore.",
 )
 @click.option(
     "--again",
@@ -140,7 +112,7 @@ class _Typed:
     "--release",
     type=click.IntRange(3, 6),
     metavar="N",
-    help="Major version of BullMQ, if it cannot be detected. Requires --queue or --all-queues.",
+    help="Major version of BullMQ, if it cannot be detected. Not for a full restore.",
 )
 @click.option(
     "--pause/--no-pause",
@@ -160,11 +132,12 @@ class _Typed:
 def command(output: Output, /, target: str | None, place: str | None, **options: Any) -> int:
     """Restore lost jobs or a whole server from a backup.
 
-    If --into is a live server and no queue is given, you choose interactively what to restore. In
-    scripts, or with --yes, nothing is restored: Sturdis prints one restore command for each loss.
+    If --into is a live server, Sturdis lists the losses and asks before it restores each one.
+    Without a terminal, or with --yes, it only prints the command for each loss. In scripts, use
+    --loss all --yes.
 
-    With --queue or --all-queues, deleted jobs are restored into the running server. Jobs that
-    have already run, still exist or are new are not changed.
+    With --loss, --queue or --all-queues, deleted jobs are restored into the running server. Jobs
+    that have already run, still exist or are new are not changed.
 
     If --into is a directory or an empty server, all data is restored. When you restore an earlier
     point in time, the queues are paused, because jobs that have finished since would run again.
@@ -178,11 +151,14 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     place, reach = place if target is None else target, options.pop("reach")
     # Cached, since it may warn, and ask for the password.
     request = cache(lambda: reach.server(output, place, "restore", options["store"]))
-    typed = _Typed(place=place, is_server=is_server, target=request, **options)
+    typed = Typed(place=place, is_server=is_server, target=request, **options)
     wanted = plan.parse_moment(typed.moment, clock.now_ms())
-    if typed.queue or typed.all_queues:
-        return _restore_queues(output, typed, wanted)
     has_point = ctx.get_parameter_source("moment") is ParameterSource.COMMANDLINE
+    if typed.loss:
+        _refuse_with_loss(typed, has_point=has_point)
+        return _recovery(output, typed).of_typed_losses()
+    if typed.queue or typed.all_queues:
+        return _recovery(output, typed).of_queues(wanted)
     if is_server and not (has_point or typed.replace):
         return _restore_all_or_losses(output, typed)
     if refusal := _needs_queue(typed):
@@ -191,7 +167,38 @@ def command(output: Output, /, target: str | None, place: str | None, **options:
     return _restore_all(output, typed, wanted)
 
 
-def _needs_queue(typed: _Typed) -> UsageError | None:
+def _recovery(output: Output, typed: Typed) -> "Recovery":
+    from sturdis.cli.restore.recovery import Recovery
+
+    return Recovery(output, typed)
+
+
+def _refuse_with_loss(typed: Typed, *, has_point: bool) -> None:
+    others = {
+        "--to": has_point,
+        "--queue": typed.queue,
+        "--all-queues": typed.all_queues,
+        "--only": typed.only,
+        "--replace": typed.replace,
+    }
+    for option in (option for option, is_typed in others.items() if is_typed):
+        raise UsageError(
+            "usage",
+            f"--loss cannot be combined with {option}",
+            why="--loss restores exactly the jobs of a listed loss, and changes nothing else",
+            do=f"remove either --loss or {option}",
+        )
+    if typed.place is not None and not typed.is_server:
+        raise UsageError(
+            "usage",
+            "--loss cannot be combined with a directory",
+            why="this option restores lost jobs into a running server",
+            do="pass the server with --into:\n"
+            f"  {sturdis()} restore STORE --into redis://HOST:PORT --loss ID",
+        )
+
+
+def _needs_queue(typed: Typed) -> UsageError | None:
     """Return the error for an option that a restore of all data does not take."""
     unused = [name for name in _QUEUE_OPTIONS if getattr(typed, name)]
     if not unused:
@@ -201,11 +208,11 @@ def _needs_queue(typed: _Typed) -> UsageError | None:
         "usage",
         f"{option} requires --queue",
         why="a full restore brings back the server exactly as it was",
-        do=f"add --queue QUEUE or --all-queues, or remove {option}",
+        do=f"add --loss ID, --queue QUEUE or --all-queues, or remove {option}",
     )
 
 
-def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
+def _restore_all_or_losses(output: Output, typed: Typed) -> int:
     """Restore all data into an empty server. Otherwise, or if there is none, offer the losses."""
     from sturdis.data.restore import plan
     from sturdis.data.restore.queues import offer
@@ -224,7 +231,7 @@ def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
             planned = offer.plan(listing.status, None, is_agreed=typed.yes)
             if planned.refusal is None:
                 if planned.losses:
-                    output.aside(listing.text(planned, with_commands=True))
+                    output.aside(listing.text(planned) + "\n")
                 return finish()
     if not planned.losses or typed.yes or output.json or not cli_output.can_ask():
         if not typed.dry_run:
@@ -234,12 +241,10 @@ def _restore_all_or_losses(output: Output, typed: _Typed) -> int:
         listing.print_dry_run(output, planned, latest or {})
         return OK
     chosen = listing.ask(output, planned, is_dry_run=typed.dry_run)
-    # The newest first: restored jobs go to the front, so the oldest then run first.
-    chosen.sort(key=lambda loss: -loss.time_ms)
-    return max([_undo(output, typed, loss) for loss in chosen], default=OK)
+    return _recovery(output, typed).of_losses(chosen) if chosen else OK
 
 
-def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
+def _latest_point_values(output: Output, typed: Typed) -> dict[str, object]:
     """Return the latest restore point for the JSON of a dry run; empty if it cannot be loaded."""
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
@@ -257,7 +262,7 @@ def _latest_point_values(output: Output, typed: _Typed) -> dict[str, object]:
         return {}
 
 
-def _destination(typed: _Typed) -> "Destination | SturdisError":
+def _destination(typed: Typed) -> "Destination | SturdisError":
     """Return the server that takes all data, or the reason why only lost jobs can be restored."""
     from sturdis.data.archive import segments
     from sturdis.data.archive.stores.opening import open_store
@@ -272,7 +277,7 @@ def _destination(typed: _Typed) -> "Destination | SturdisError":
         return error
 
 
-def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "Listing":
+def _listing(output: Output, typed: Typed, obstacle: SturdisError | None) -> "Listing":
     """Find the losses. If that fails, `obstacle` is the error to end with."""
     from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.losses import Listing
@@ -281,7 +286,7 @@ def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "L
 
     try:
         server = at_address(typed.target())
-        with spinner("looking for lost jobs"):
+        with spinner("Looking for lost jobs"):
             status = open_backup(typed.store).status(
                 server, Advice.of(typed.store, server), "restore"
             )
@@ -290,35 +295,14 @@ def _listing(output: Output, typed: _Typed, obstacle: SturdisError | None) -> "L
             raise
         output.warning(f"cannot list the losses: {error.what}")
         raise obstacle from error
-    flags = {
-        "--include-removed": typed.include_removed,
-        "--new-ids": typed.new_ids,
-        "--rerun-active": typed.rerun_active,
-        "--again": typed.again,
-        "--pause": typed.pause,
-        "--no-pause": typed.pause is False,
-        "--dry-run": typed.dry_run,
-        "--yes": typed.yes,
-    }
-    values = option_words({"--release": str(typed.release or ""), "--server": typed.server})
-    return Listing(status, [*values, *(flag for flag, is_typed in flags.items() if is_typed)])
+    return Listing(status, typed.repeated())
 
 
-def _undo(output: Output, typed: _Typed, loss: "Loss") -> int:
-    from sturdis.data.restore import plan
-
-    queues = [*dict.fromkeys(queue.base for queue in loss.named_queues)]
-    chosen = dataclasses.replace(
-        typed, moment=loss.point, queue=queues, all_queues=not queues, only=True
-    )
-    databases = {queue.db or 0 for queue in loss.queues}
-    return _restore_queues(output, chosen, plan.parse_moment(loss.point), databases)
-
-
-def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
+def _resolve(output: Output, typed: Typed, wanted: "Wanted") -> "Resolved":
     """Return the restore point of a whole server."""
     from msgspec.structs import replace
 
+    from sturdis.cli.restore import point
     from sturdis.data.archive import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import points, run
@@ -332,147 +316,21 @@ def _resolve(output: Output, typed: _Typed, wanted: "Wanted") -> "Resolved":
             store, chains, wanted, (), show_copying, deleted_jobs=deleted_jobs
         )
     except points.AmbiguousError as error:
-        resolved = _ask_which(output, typed, error)
-    _name_other_flushes(output, resolved)
+        resolved = point.ask_which(output, error, yes=typed.yes)
+    point.name_other_flushes(output, resolved)
     if resolved.doubt:
         output.warning(resolved.doubt)
-    _warn_of_future(output, resolved.point, "this is the same as --to latest")
+    point.warn_of_future(output, resolved.point, "this is the same as --to latest")
     if earlier := points.shrinkage_before(store, chains, resolved.point):
         output.warning(
-            f"an earlier point has far more data: {earlier}; see --to {earlier.position}"
+            f"an earlier restore point has far more data: {earlier}",
+            do=f"to restore that point, pass --to {earlier.position}",
         )
         return replace(resolved, earlier=earlier)
     return resolved
 
 
-def _ask_which(output: Output, typed: _Typed, error: "AmbiguousError") -> "Resolved":
-    """On a terminal, ask which of several accidents is meant; else raise the error."""
-    from sturdis.data.restore import points, times
-
-    if typed.yes or output.json or not cli_output.can_ask():
-        raise error
-    choices = error.choices[-points.SHOWN :]
-    output.aside(f"{len(error.choices):,} accidents fit; the last {len(choices)}:")
-    for number, choice in enumerate(filter(None, (choice.accident for choice in choices)), start=1):
-        output.aside(f"{number:>3}  {times.shown(choice.time_ms)}  {choice}")
-    number = click.prompt(
-        "Go back to before which?", type=click.IntRange(1, len(choices)), err=True
-    )
-    return choices[number - 1]
-
-
-def _warn_of_future(output: Output, point: "Wanted", effect: str) -> None:
-    from sturdis.data.restore import plan, times
-
-    if isinstance(point, plan.AtTime) and point.time_ms > clock.now_ms():
-        output.warning(f"{times.shown(point.time_ms)} is in the future: {effect}")
-
-
-def _name_other_flushes(output: Output, resolved: "Resolved") -> None:
-    from sturdis.data.restore import times
-
-    # Sort flushes that may have deleted jobs last, since only the end of the list is shown.
-    others = sorted(resolved.other_flushes, key=lambda flush: flush.deleted_jobs is None)
-    for flush in others[-SHOWN_FLUSHES:]:
-        effect = "it deleted no jobs" if flush.deleted_jobs is False else "it is earlier"
-        output.warning(
-            f"not chosen: the {flush.event} at {times.shown(flush.event.time_ms)}, since {effect};"
-            f" --to {flush.event.position} goes back to before it"
-        )
-    if len(others) > SHOWN_FLUSHES:
-        more = len(others) - SHOWN_FLUSHES
-        output.warning(
-            f"{more:,} more were not chosen; `{sturdis()} archive log --accidents` has all"
-        )
-
-
-def _live_server(typed: _Typed, *, is_needed: bool) -> "Reached | None":
-    """Return the master that queues are restored into."""
-    from sturdis.access.reach.server import at_address
-
-    try:
-        server = at_address(typed.target())
-    except TargetError as error:
-        if not is_needed and error.code == "target.none":
-            return None
-        raise
-    server.require_master("restore")
-    return server
-
-
-def _refuse_other_options(typed: _Typed, source: "Source") -> None:
-    for option, value in (("--again", typed.again), ("--server", typed.server)):
-        if value and (why := source.unused_options.get(option)):
-            do = f"remove {option}"
-            raise UsageError("usage", f"{option} would have no effect", why=why, do=do)
-    option = "--all-queues" if typed.all_queues else "--queue"
-    others = {
-        "--queue": typed.all_queues and typed.queue,
-        "a directory": typed.place is not None and not typed.is_server,
-        "--replace": typed.replace,
-    }
-    for other in (other for other, is_typed in others.items() if is_typed):
-        chosen = option if typed.all_queues else "--queue QUEUE"
-        raise UsageError(
-            "usage",
-            f"{option} cannot be combined with {other}",
-            why="this option restores lost jobs into a running server, while its workers keep "
-            "running",
-            do="pass the server with --into:\n"
-            f"  {sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
-        )
-
-
-def _restore_queues(
-    output: Output, typed: _Typed, wanted: "Wanted", databases: set[int] | None = None
-) -> int:
-    """Restore queues; `databases` are those of a chosen loss, which the target must cover."""
-    try:
-        return _recover(output, typed, wanted, databases)
-    except KeyboardInterrupt:
-        if not typed.again:
-            output.aside("restore: it is safe to run this again; no job is restored twice")
-        raise
-
-
-def _recover(output: Output, typed: _Typed, wanted: "Wanted", databases: set[int] | None) -> int:
-    from msgspec.structs import replace
-
-    from sturdis.access.bullmq.rules import Policy
-    from sturdis.cli.restore.queues import recover_queues
-    from sturdis.data.archive.kinds import open_backup
-    from sturdis.data.restore import points
-    from sturdis.data.restore.queues.other_databases import left_out
-    from sturdis.data.restore.queues.outcomes import Options, Request
-    from sturdis.data.restore.queues.run import source_of
-
-    backup = open_backup(typed.store)
-    source = source_of(backup, typed.store)
-    _refuse_other_options(typed, source)
-    server = _live_server(typed, is_needed=source.needs_server or not typed.dry_run)
-    if server and databases not in (None, {server.address.db}):
-        server = server.without_db()
-    policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
-    options = Options(policy, typed.pause, typed.release or 0, typed.again)
-    request = Request(typed.store, (), wanted, options, typed.only, typed.server)
-    with backup.recording_damage():
-        request = source.prepare(request, typed.moment, server, output.warning)
-        _warn_of_future(output, wanted, "nothing was deleted after it")
-        if typed.queue:
-            queues = source.look_up(typed.queue, typed.server, show_copying)
-            request = replace(request, queues=queues)
-        recover = partial(
-            recover_queues, dry_run=typed.dry_run, yes=typed.yes,
-            find_left_out=partial(left_out, backup, request, server, output.warning),
-        )  # fmt: skip
-        try:
-            return recover(output, source, request, server)
-        except points.AmbiguousError as error:
-            request = replace(request, wanted=_ask_which(output, typed, error).point, only=True)
-            return recover(output, source, request, server)
-
-
-def _require_destination(typed: _Typed) -> None:
+def _require_destination(typed: Typed) -> None:
     if typed.replace and not typed.is_server:
         raise UsageError(
             "usage",
@@ -492,7 +350,7 @@ def _require_destination(typed: _Typed) -> None:
         refuse_addresses([typed.place])
 
 
-def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
+def _restore_all(output: Output, typed: Typed, wanted: "Wanted") -> int:
     from sturdis.cli.restore import point
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
@@ -520,7 +378,7 @@ def _restore_all(output: Output, typed: _Typed, wanted: "Wanted") -> int:
 
 @contextmanager
 def _staged(
-    output: Output, typed: _Typed, wanted: "Wanted", into: "Destination | None" = None
+    output: Output, typed: Typed, wanted: "Wanted", into: "Destination | None" = None
 ) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
     """Load all data for a server. Yield it, its point, and a function that asks and writes."""
     from sturdis.cli.restore import point
@@ -530,11 +388,13 @@ def _staged(
 
     def finish() -> int:
         if not typed.dry_run:
-            output.text(point.text(restored, typed.store, resolved), err=True)
+            output.text(point.text(restored, typed.store, resolved) + "\n", err=True)
             place = ("--into", str(typed.place))
             again = PLAIN.sturdis("restore", typed.store, "--to", typed.moment, *place, "--yes")
             do = f"to restore without being asked, run:\n  {again}"
-            cli_output.ask("Write it there?", yes=typed.yes, refused="nothing was written", do=do)
+            cli_output.ask(
+                "Restore this data?", yes=typed.yes, refused="nothing was written", do=do
+            )
             write()
         _print(output, typed, restored, resolved)
         return OK
@@ -547,7 +407,7 @@ def _staged(
             yield restored, resolved, finish
 
 
-def _point_values(typed: _Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
+def _point_values(typed: Typed, restored: "Restored", resolved: "Resolved") -> dict[str, object]:
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
@@ -556,12 +416,18 @@ def _point_values(typed: _Typed, restored: "Restored", resolved: "Resolved") -> 
     return point.values(written, resolved, typed.store, is_server=typed.is_server)
 
 
-def _print(output: Output, typed: _Typed, restored: "Restored", resolved: "Resolved") -> None:
+def _print(output: Output, typed: Typed, restored: "Restored", resolved: "Resolved") -> None:
     from sturdis.cli.restore import point
 
     if output.json:
         output.value(_point_values(typed, restored, resolved))
         return
-    output.text(point.text(restored, typed.store, resolved, typed.server))
-    if typed.dry_run and restored.place:
-        output.text("dry run  nothing was written")
+    if typed.dry_run:
+        text = screen.sections(point.text(restored, typed.store, resolved), screen.DRY_RUN)
+    elif typed.is_server:  # its plan was shown before the question
+        text = point.result_text(restored, typed.server)
+    else:
+        text = point.result_text(
+            restored, typed.server, point.details(restored, typed.store, resolved)
+        )
+    output.text(text)

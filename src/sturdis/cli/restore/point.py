@@ -1,17 +1,29 @@
-"""Prints the point to which a whole server is restored."""
+"""Chooses and prints the point to which a whole server is restored."""
 
+from collections.abc import Iterator
+
+import click
 import msgspec
 from msgspec.structs import replace
 
+from sturdis.access.local import clock
+from sturdis.cli.restore.counts import states_table
+from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.output import Output
 from sturdis.data.archive.layout import shown_time
-from sturdis.data.restore import plan, times
-from sturdis.data.restore.points import Resolved
+from sturdis.data.restore import plan, points, times
+from sturdis.data.restore.points import AmbiguousError, Resolved
 from sturdis.data.restore.run import Restored
 from sturdis.model.commands import PLAIN
 from sturdis.text import units
+from sturdis.text.invocation import sturdis
 
 SHOWN = 10
 """Maximum number of queues in the text output; JSON has all."""
+
+SHOWN_FLUSHES = 3
+"""Maximum number of other flushes mentioned besides the chosen one."""
 
 SHOWN_GAPS = 3
 """Maximum number of gaps in the archive that are printed."""
@@ -36,49 +48,119 @@ def values(
     }
 
 
-def _point_lines(restored: Restored, resolved: Resolved) -> list[str]:
-    latest = ", the last that is stored" if restored.is_latest else ""
-    lines = [f"moment   {times.shown(restored.time_ms)}{latest}, {restored.position}"]
-    accident = resolved.accident
-    if accident:
-        lines.append(f"before   {accident}")
-    elif isinstance(resolved.point, plan.AtTime):
-        lines.append(f"for      {times.shown(resolved.point.time_ms)}")
+def text(restored: Restored, store: str, resolved: Resolved) -> str:
+    """Return the plan of a full restore."""
+    headline = screen.headline(f"{_content(restored)} will be restored")
+    paused = "All queues will be paused, because jobs that have finished since would run again."
+    return screen.sections(
+        headline,
+        details(restored, store, resolved),
+        screen.paragraph(paused) if restored.paused and restored.jobs else "",
+    )
+
+
+def result_text(restored: Restored, program: str | None, *parts: str) -> str:
+    """Return the result of a full restore, with `parts` before the next steps."""
+    steps = []
+    if "://" not in restored.place:
+        named = () if restored.server else ("--server", program or "PATH")
+        start = PLAIN.sturdis("up", "--data", restored.place, *named)
+        steps.append(screen.suggestion("Start a server with this data:", start))
+    headline = screen.headline(f"Restored {_content(restored)}", "green")
+    return screen.sections(headline, *parts, screen.lines(*steps, resume_text(restored)))
+
+
+def resume_text(restored: Restored) -> str:
+    """Return how to resume the queues that a full restore has paused; empty if there are none."""
+    if not (restored.paused and restored.jobs):
+        return ""
+    target = ("--target", restored.place) if "://" in restored.place else ()
+    resume = PLAIN.sturdis("queues resume", "--restored", *target)
+    return screen.suggestion("All queues are paused. To let workers continue, run:", resume)
+
+
+def _content(restored: Restored) -> str:
+    libraries = units.counted(restored.libraries, "function library", "function libraries")
+    return units.counted(restored.keys, "key") + (f" and {libraries}" if restored.libraries else "")
+
+
+def details(restored: Restored, store: str, resolved: Resolved) -> str:
+    """Return a restore point with its queues, and what it does not contain."""
+    latest = " (the latest)" if restored.is_latest else ""
+    wanted = resolved.point
+    requested = times.shown(wanted.time_ms) if isinstance(wanted, plan.AtTime) else ""
+    fields = (
+        ("Restore point", f"{times.shown(restored.time_ms)}{latest}"),
+        ("Position", restored.position),
+        ("Just before", str(resolved.accident or "")),
+        ("Requested", "" if resolved.accident else requested),
+        ("Backup", store),
+        ("Destination", restored.described or restored.place),
+    )
+    queues = {units.printable(queue): states for queue, states in restored.jobs.items()}
+    return screen.sections(
+        screen.fields(fields),
+        states_table(queues, SHOWN),
+        screen.lines(*map(screen.paragraph, _limits(restored, resolved))),
+    )
+
+
+def _limits(restored: Restored, resolved: Resolved) -> Iterator[str]:
     if restored.unfinished_ms:
         begun = shown_time(restored.unfinished_ms)
-        lines.append(f"missing  what was written since: the snapshot of {begun} is not complete")
+        yield f"Later writes are missing, because the snapshot from {begun} is incomplete."
     for gap in resolved.gaps[:SHOWN_GAPS]:
         since, until = shown_time(gap.since_ms), shown_time(gap.until_ms)
-        keys = "" if gap.keys is None else f"; {gap.keys} keys followed"
-        lines.append(f"gap      {since} to {until}: nothing was archived{keys}")
-        what = "accident" if accident and accident.base else "FLUSHALL"
-        lines.append(f"         if the {what} was then, --to {since}")
-    return lines
-
-
-def text(restored: Restored, store: str, resolved: Resolved, program: str | None = None) -> str:
-    """Describe a restore point, and where it goes."""
-    lines = _point_lines(restored, resolved)
-    for queue, states in list(restored.jobs.items())[:SHOWN]:
-        counted = ", ".join(f"{count} {state}" for state, count in states.items())
-        lines.append(f"queue    {units.printable(queue)}: {counted or 'no jobs'}")
-    if len(restored.jobs) > SHOWN:
-        lines.append(f"queue    and {len(restored.jobs) - SHOWN} more")
-    functions = f", functions of {restored.libraries} libraries" if restored.libraries else ""
-    lines.append(f"keys     {restored.keys}{functions}")
+        keys = "" if gap.keys is None else f" The server then had {units.counted(gap.keys, 'key')}."
+        what = "deletion" if resolved.accident and resolved.accident.base else "FLUSHALL"
+        yield f"Gap in the backup: {since} to {until}.{keys}"
+        yield f"If the {what} happened during that gap, pass --to {since}"
     if restored.idempotent_streams:
         streams = units.listed(restored.idempotent_streams, SHOWN)
-        lines.append(f"without  the records of XADD IDMP, which only Redis keeps, in {streams}")
-    if restored.place and restored.paused and restored.jobs:
-        target = ("--target", restored.place) if "://" in restored.place else ()
-        resume = PLAIN.sturdis("queues resume", "--restored", *target)
-        lines.append(f"paused   all queues; `{resume}` resumes them")
-    lines.append(f"from     {store}")
-    if restored.place:
-        lines.append(f"to       {restored.described or restored.place}")
+        yield f"The XADD IDMP records of {streams} are not restored, because only Redis keeps them."
     if "://" in restored.place:
-        lines.append("without  users and settings: an archive has none")
-    elif restored.place:
-        named = () if restored.server else ("--server", program or "PATH")
-        lines.append(f"next     {PLAIN.sturdis('up', '--data', restored.place, *named)}")
-    return "\n".join(lines)
+        yield "Users and server settings are not restored, because a backup does not contain them."
+
+
+def ask_which(output: Output, error: AmbiguousError, *, yes: bool) -> Resolved:
+    """On a terminal, ask which of several bulk deletions is meant; else raise the error."""
+    if yes or output.json or not cli_output.can_ask():
+        raise error
+    choices = error.choices[-points.SHOWN :]
+    last = f". These are the last {len(choices)}" if len(choices) < len(error.choices) else ""
+    events = filter(None, (choice.accident for choice in choices))
+    rows = (
+        (str(number), times.shown(event.time_ms), str(event))
+        for number, event in enumerate(events, start=1)
+    )
+    headline = screen.headline(f"{len(error.choices):,} bulk deletions match{last}")
+    table = screen.table(("#", "time", "deletion"), rows, right={"#"})
+    output.aside(screen.sections(headline, table) + "\n")
+    number: int = cli_output.prompt(
+        "Restore to just before which?", type=click.IntRange(1, len(choices))
+    )
+    return choices[number - 1]
+
+
+def warn_of_future(output: Output, wanted: plan.Wanted, effect: str) -> None:
+    """Warn if `--to` is a time in the future."""
+    if isinstance(wanted, plan.AtTime) and wanted.time_ms > clock.now_ms():
+        output.warning(f"{times.shown(wanted.time_ms)} is in the future: {effect}")
+
+
+def name_other_flushes(output: Output, resolved: Resolved) -> None:
+    """Warn of the flushes that `--to` also matches."""
+    # Sort flushes that may have deleted jobs last, since only the end of the list is shown.
+    others = sorted(resolved.other_flushes, key=lambda flush: flush.deleted_jobs is None)
+    for flush in others[-SHOWN_FLUSHES:]:
+        effect = "it deleted no jobs" if flush.deleted_jobs is False else "it is earlier"
+        output.warning(
+            f"not chosen: the {flush.event} at {times.shown(flush.event.time_ms)}, "
+            f"because {effect}",
+            do=f"to restore the point before it, pass --to {flush.event.position}",
+        )
+    if more := len(others[:-SHOWN_FLUSHES]):
+        output.warning(
+            f"not chosen: {units.counted(more, 'more flush', 'more flushes')}. To list all, run "
+            f"`{sturdis()} archive log --accidents`."
+        )

@@ -1,21 +1,26 @@
 """`sturdis restore --queue` and `--all-queues`: finds lost jobs in a backup, and restores them."""
 
+import dataclasses
+import json
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
 from sturdis.access.bullmq import restore_file as export_reader
 from sturdis.access.bullmq import scripts
+from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore.plan import Plan
 from sturdis.access.local import signals
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
+from sturdis.cli.archive import loss_screen
 from sturdis.cli.restore import jobs as restore_jobs
 from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
+from sturdis.data.archive.interface import Loss
 from sturdis.data.archive.stores.key_periods import ADD_KEY
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.restore import times
@@ -24,7 +29,8 @@ from sturdis.data.restore.queues.other_databases import LeftOut
 from sturdis.data.restore.queues.outcomes import NAMED, SHOWN, Found, Outcome, Request
 from sturdis.data.restore.queues.run import Source, note_restored
 from sturdis.errors import OK, UNDETERMINED, ArchiveError
-from sturdis.model.bullmq.queues import Queue, queue_values
+from sturdis.model.bullmq.queues import Queue, at_base, queue_values
+from sturdis.model.bullmq.text import to_bytes
 from sturdis.model.commands import PLAIN
 from sturdis.text import units
 from sturdis.text.invocation import sturdis
@@ -65,6 +71,11 @@ def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
     return from_stream.wait_for_archiver(open_store(store), link, output.warning)
 
 
+def nothing_left_out(_restored: Collection[Queue]) -> Sequence[LeftOut]:
+    """The `FindLeftOut` of an address that covers all databases."""
+    return ()
+
+
 def recover_queues(
     output: Output,
     source: Source,
@@ -73,14 +84,31 @@ def recover_queues(
     *,
     dry_run: bool,
     yes: bool,
-    find_left_out: FindLeftOut = lambda _restored: (),
 ) -> int:
-    """Extract the lost jobs from a backup, show the plan and restore; return the exit status.
+    """Run `recover`, print its result, and return the exit status."""
+    done, _affected = recover(output, source, request, server, dry_run=dry_run, yes=yes)
+    output.answer(done.values, done.text)
+    return done.status
 
-    Without a server it only shows what the archive has.
+
+def recover(
+    output: Output,
+    source: Source,
+    request: Request,
+    server: Reached | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+    find_left_out: FindLeftOut = nothing_left_out,
+    loss: Loss | None = None,
+) -> tuple[restore_jobs.Done, set[Queue]]:
+    """Extract the lost jobs from a backup, show the plan and restore.
+
+    Return the result, and the queues that the loss may have affected. Without a server, the result
+    only shows what the backup has.
 
     Raises:
-        ArchiveError: `archive.behind`: no deletion was found, but the archive may have missed one.
+        ArchiveError: `archive.behind`: no deletion was found, but the backup may have missed one.
     """
     options = request.options
     choices = restore_jobs.Choices(dry_run, yes, options.policy.new_ids, options.release)
@@ -89,12 +117,13 @@ def recover_queues(
         with _advising_other_databases(find_left_out):
             recovery = _find(source, request, server, path)
         left_out = find_left_out(recovery.exported_queues)
-        origin = origin_of(source, recovery, request.store, server, left_out)
+        origin = origin_of(source, recovery, request.store, server, left_out, loss=loss)
         # --to TIME covers all later accidents, and an undecrypted part of the archive may hide one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
-            restore_jobs.run(output, server, path, origin, choices)
-            return status
+            done = restore_jobs.perform(output, server, path, origin, choices)
+            affected = set[Queue]() if dry_run else _with_parents(recovery.outcomes, path)
+            return dataclasses.replace(done, status=status), affected
         saved = export_reader.read(path) if recovery.outcomes else export_reader.Saved()
     names = _searched(request.queues, server.address.db if server and left_out else None)
     if not recovery.outcomes:
@@ -103,18 +132,33 @@ def recover_queues(
             raise ArchiveError("archive.key", what, why=str(recovery.unopened), do=ADD_KEY)
         source.require_coverage(request, recovery, what, has_server=server is not None)
     plan = Plan(saved, saved.jobs, schedulers=saved.schedulers)
-    if output.json:
-        values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
-        output.value(values | restore_jobs.plan_values(plan))
-    elif recovery.outcomes:
+    values = {"target": server and server.name, "dry_run": dry_run, **origin.values}
+    values |= restore_jobs.plan_values(plan, origin)
+    if recovery.outcomes:
         unseen = "To see which of these jobs the server has, and which IDs are in use, add --into."
-        output.text(screen.lines(restore_jobs.plan_text(plan, origin), screen.paragraph(unseen)))
+        text = screen.lines(restore_jobs.plan_text(plan, origin), screen.paragraph(unseen))
     else:
         nothing = screen.headline(f"Nothing was deleted from {names} {source.extent}")
-        output.text(
-            screen.lines(nothing, restore_jobs.notes_text((*origin.heading, *origin.notes)))
-        )
-    return status
+        text = screen.lines(nothing, restore_jobs.notes_text((*origin.heading, *origin.notes)))
+    return restore_jobs.Done(status, values, text), {*(loss.queues if loss else request.queues)}
+
+
+def _with_parents(outcomes: Sequence[Outcome], path: Path) -> set[Queue]:
+    """Return the restored queues, and the queues of their jobs' parents."""
+    queues = {outcome.queue for outcome in outcomes}
+    parents = set[tuple[str, int | None]]()
+    for _offset, line in export_reader.lines(path):
+        if isinstance(line, JobLine) and (base := _parent_base(line)):
+            parents.add((base, line.db))
+    return queues.union(filter(None, (at_base(to_bytes(base), db) for base, db in parents)))
+
+
+def _parent_base(job: JobLine) -> str:
+    key = job.fields.get("parentKey", "")
+    # A job ID may contain colons, so the key alone does not show where the queue's name ends.
+    with suppress(ValueError, KeyError, TypeError):
+        return str(json.loads(job.fields["parent"])["queueKey"]) if key else ""
+    return key.rpartition(":")[0]
 
 
 def _searched(queues: Sequence[Queue], db: int | None) -> str:
@@ -150,6 +194,8 @@ def origin_of(
     store: str,
     server: Reached | None,
     left_out: Sequence[LeftOut] = (),
+    *,
+    loss: Loss | None = None,
 ) -> restore_jobs.Origin:
     """Return the headings, notes and JSON fields that the backup adds to a restore's output."""
     paused = [str(outcome.queue) for outcome in found.outcomes if outcome.pause_as]
@@ -163,8 +209,14 @@ def origin_of(
     if missing:
         closing.append("Some lost jobs were not restored. The plan above shows how to get them.")
     values = {"store": store, "other_databases": [part.values() for part in left_out]}
+    causes = [*source.causes(found)]
+    if loss:
+        cause = loss.cause if loss.kind else "unknown cause"
+        causes = [f"Loss {loss.short_id}: {cause} at {loss_screen.utc(loss.time_ms)} UTC."]
     return restore_jobs.Origin(
-        heading=[*source.heading(found)],
+        heading=[*causes, *source.heading(found)],
+        outcomes=found.outcomes,
+        listed=loss.jobs if loss else None,
         values=values | _values(found) | source.values(found),
         notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"Backup: {store}"],
         prepare=partial(pauses.pause, outcomes=found.outcomes),

@@ -6,20 +6,24 @@ from typing import TYPE_CHECKING
 import click
 
 from sturdis.cli.shared import output as cli_output
+from sturdis.cli.shared import screen
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying
 from sturdis.model.commands import PLAIN
+from sturdis.text import units
 
 if TYPE_CHECKING:
     from sturdis.data.restore.replacing import Replacement
     from sturdis.data.restore.run import Restored, RestoreRequest
     from sturdis.model.target import TargetRequest
 
+_TO_UNDO = "To undo this, run:"
+
 option = click.option(
     "--replace",
     is_flag=True,
     help="Replace all data on the running server that STORE is the backup of. --context implies "
-    "this, unless you specify queues.",
+    "this, unless you pass --loss, --queue or --all-queues.",
 )
 
 
@@ -35,6 +39,7 @@ def run(
     """Show the plan, ask, and replace the server's data; `describe` formats the restore point."""
     import msgspec
 
+    from sturdis.cli.restore.point import resume_text
     from sturdis.data.restore import replacing
 
     def command(position: str, *words: str) -> str:
@@ -43,7 +48,8 @@ def run(
 
     def agree(planned: "Replacement") -> bool:
         if not output.json:
-            output.text(f"{describe(planned.restored)}\n{_plan(planned)}", err=not dry_run)
+            text = screen.sections(describe(planned.restored), _plan(planned))
+            output.text(f"{text}\n\n{screen.DRY_RUN}" if dry_run else f"{text}\n", err=not dry_run)
         if not dry_run:
             pause = {None: (), True: ("--pause",), False: ("--no-pause",)}[request.pause]
             again = command(planned.restored.position, *pause, "--yes")
@@ -52,7 +58,7 @@ def run(
         return not dry_run
 
     def emptied(position: str) -> None:
-        output.aside(f"emptied  to undo that: {command(position)}")
+        output.aside(screen.suggestion(f"The server was emptied. {_TO_UNDO}", command(position)))
 
     result = replacing.replace_data(request, target, agree, show_copying, emptied)
     if output.json:
@@ -60,18 +66,26 @@ def run(
         places = {"target": result.restored.place, "store": request.store}
         output.value(values.pop("restored") | values | places)
     elif not dry_run:
-        output.text(f"restored {result.restored.keys} keys, as of {result.restored.position}")
-        if result.undo is not None:
-            output.text(f"undo     {command(result.undo)}")
+        keys = units.counted(result.restored.keys, "key")
+        undo = "" if result.undo is None else screen.suggestion(_TO_UNDO, command(result.undo))
+        headline = screen.headline(f"Restored {keys} as of {result.restored.position}", "green")
+        output.text(screen.sections(headline, screen.lines(resume_text(result.restored), undo)))
 
 
 def _plan(planned: "Replacement") -> str:
     if not planned.replaced_keys:
-        return "replaces nothing: the server is empty"
+        return screen.paragraph("The server is empty, so nothing is replaced.")
+    keys = units.counted(planned.replaced_keys, "key")
     lines = [
-        f"replaces all {planned.replaced_keys} keys, also newer jobs; --queue restores one queue",
-        "undo     the archive keeps them; the command is printed at the end",
+        (
+            f"This replaces all data on the server ({keys}), "
+            "including newer jobs. To restore only one queue, use --queue."
+        ),
+        "The backup keeps the replaced data. The command to undo this is printed at the end.",
     ]
     if planned.empties_first:
-        lines.append("empty    while the keys are copied: old and new do not fit in maxmemory")
-    return "\n".join(lines)
+        lines.append(
+            "The server is empty while the keys are copied, because the old and the new data "
+            "do not both fit in maxmemory."
+        )
+    return screen.paragraph("\n".join(lines))

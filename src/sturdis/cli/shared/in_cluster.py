@@ -195,7 +195,7 @@ def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
         yield f"--server={task_pod.SERVER}"
     if "target" in ctx.params:
         yield f"--target={archived.target}"
-    is_of_queues = ctx.params.get("queue") or ctx.params.get("all_queues")
+    is_of_queues = any(ctx.params.get(name) for name in ("loss", "queue", "all_queues"))
     if ctx.params.get("replace") is False and not is_of_queues:
         yield "--replace"
     is_typed = ctx.get_parameter_source("store") is ParameterSource.COMMANDLINE

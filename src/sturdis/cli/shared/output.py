@@ -4,7 +4,7 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, TextIO
 
 import click
@@ -14,7 +14,6 @@ from sturdis.access import system
 from sturdis.cli.shared import live, screen, terminal
 from sturdis.errors import OutputError, SturdisError, UsageError
 from sturdis.model.address import without_passwords
-from sturdis.text.pasteable import commands_last
 from sturdis.text.units import capitalized, visible
 
 
@@ -115,14 +114,9 @@ def _print_no_more(stream: TextIO) -> None:
 
 
 def labelled(label: str, text: str, indent: str = "") -> str:
-    """Put `label` before `text`, with later lines of the text below its first."""
+    """Put `label` before `text`, and indent its later lines. Kept for the released API."""
     head = f"{indent}{label:<5}"
     return head + text.replace("\n", "\n" + " " * len(head))
-
-
-def hanging(entries: Iterable[str]) -> str:
-    """Join entries, indenting continuation lines past their nine-column labels."""
-    return "\n".join(commands_last(entry).replace("\n", "\n" + " " * 9) for entry in entries)
 
 
 def can_ask() -> bool:

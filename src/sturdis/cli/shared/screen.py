@@ -22,7 +22,10 @@ GAP = 2
 
 DRY_RUN = "Dry run: nothing was changed."
 
-_LABEL_COLORS = {"error": "red", "critical": "red", "fail": "red", "jobs": "red", "pass": "green"}
+_LABEL_COLORS = {
+    **dict.fromkeys(("error", "critical", "fail", "jobs", "problem"), "red"),
+    "pass": "green",
+}
 
 
 def sections(*parts: str) -> str:

@@ -36,6 +36,10 @@ class Advice(Struct, frozen=True):
         target = [self.target] if self.target else []
         return PLAIN.sturdis("archive", task, *self.options, *target, self.store)
 
+    def to_prove(self) -> str:
+        """Return the fix for a restore test that has failed or is overdue."""
+        return f"run a restore test now:\n  {self.archive('prove')}"
+
 
 def list_losses(advice: Advice) -> str:
     """Return the `restore` command that lists the losses and asks which to undo.

@@ -8,7 +8,7 @@ from sturdis.access.kubernetes.api import Cluster
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.faults import Fault
 from sturdis.data.archive.interface import Loss, Status
-from sturdis.data.archive.layout import Proof
+from sturdis.data.archive.layout import Proof, shown_time
 from sturdis.data.archive.losses import alternatives, restore_command
 from sturdis.data.archive.stream.backup import as_loss
 from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
@@ -16,9 +16,20 @@ from sturdis.model.commands import PLAIN
 from sturdis.model.facts import Unseen
 from sturdis.model.manifests import POD, Manifest, Ref
 from sturdis.model.render import archive, task_pod
+from sturdis.text import units
 
 SECONDS = 90.0
 """Timeout for `archive status`, which may wait a minute for a write."""
+
+
+_OLD_EVENTS = {
+    "restart": "the server came back, it",
+    "flushall": "a FLUSHALL, the server",
+    "flushdb": "a FLUSHDB, the server",
+    "obliterate": "an obliterate, the server",
+    "drain": "a drain, the server",
+    "del": "a DEL or an eviction, the server",
+}
 
 
 class _Failure(Struct):
@@ -55,12 +66,12 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
     try:
         answer = msgspec.json.decode(content, type=_Answer)
     except msgspec.MsgspecError:
-        return Unseen("`archive status` in the archiver's pod gave no answer that can be read")
+        return Unseen("`archive status` in the backup pod returned output that cannot be read")
     if answer.error:
         return Unseen(f"{answer.error.what}: {answer.error.why}")
     faults = answer.faults
     if faults is None:  # an older image has only sentences, and those of losses among them
-        of_losses = tuple(str(loss) for loss in answer.losses)
+        of_losses = tuple(map(_old_sentence, answer.losses))
         sentences = (problem for problem in answer.problems if not problem.startswith(of_losses))
         faults = tuple(Fault("unknown", sentence) for sentence in sentences)
     return Status(
@@ -72,6 +83,20 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
         advice=advice,
         values={},
     )
+
+
+def _old_sentence(loss: Shrinkage) -> str:
+    """Return how a loss begins its problem in the images that report no `faults`."""
+    when = shown_time(loss.time_ms)
+    if not loss.held_chain:
+        return (
+            f"the server came back with {loss.keys_after} keys, and the archive holds "
+            f"{loss.keys_before} at {when}"
+        )
+    count = sum(missing.jobs for missing in loss.queues)
+    names = units.listed([missing.name.short for missing in loss.queues], 5)
+    jobs = f"{units.counted(count, 'job')} of {names}, which the archive holds at {when}"
+    return f"since {_OLD_EVENTS[loss.cause]} lacks {jobs}"
 
 
 def _as_deployed(loss: Loss, advice: Advice) -> Loss:

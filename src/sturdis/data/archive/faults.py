@@ -4,6 +4,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from sturdis.text.units import capitalized
+
 Code = Literal[
     "empty",  # nothing is stored yet
     "damaged",  # an object is corrupt or missing
@@ -21,3 +23,8 @@ class Fault(Struct, frozen=True):
 
     code: Code
     message: str
+    fix: str = ""
+    """What to do, with any command on an indented line of its own."""
+
+    def __str__(self) -> str:
+        return f"{self.message}. {capitalized(self.fix)}" if self.fix else self.message

@@ -35,6 +35,8 @@ Purpose = Literal["check", "routine", "restore"]
 
 MOST_HABITS = 3
 
+KEPT_FOR_LOSS = "older restore points are kept, because"
+
 QUIET = "the jobs had failed, may have run, or were deleted on purpose"
 
 
@@ -63,6 +65,13 @@ class Loss(Struct, frozen=True, kw_only=True):
     noticed_ms: int = 0
     """For a restart, when the backup first saw the server without the jobs."""
     came_back: CameBack = ""
+    command: str = ""
+    """The Redis command that caused it, if the backup has seen a flush."""
+
+    @property
+    def cause(self) -> str:
+        """The cause as it is shown in lists."""
+        return self.command or self.kind or "unknown"
 
     @property
     def short_id(self) -> str:
@@ -87,8 +96,8 @@ class Loss(Struct, frozen=True, kw_only=True):
 class Status(Struct, frozen=True, kw_only=True):
     """Whether a backup is restorable and current, and which lost jobs it holds."""
 
-    summary: Sequence[str]
-    """Labelled lines on what is stored, and how far that is behind the server."""
+    summary: Sequence[tuple[str, str]]
+    """Labels and values on what is stored, and how far that is behind the server."""
     proof: Proof | None
     faults: Sequence[Fault]
     losses: Sequence[Loss]
@@ -114,7 +123,7 @@ class Status(Struct, frozen=True, kw_only=True):
         """Every reason why the check fails: the faults, the certain losses, and stuck jobs."""
         losses = (f"{loss.description}: {loss.advice}" for loss in self.losses if loss.is_certain)
         stuck = (f"{problem}: {fix}" for problem, fix in self.stuck_problems)
-        return [*(fault.message for fault in self.faults), *losses, *stuck]
+        return [*map(str, self.faults), *losses, *stuck]
 
     def habits(self) -> Iterator[str]:
         """Yield advice for the queues that were emptied repeatedly."""
@@ -123,13 +132,17 @@ class Status(Struct, frozen=True, kw_only=True):
         for base, times in emptied.most_common(MOST_HABITS):
             if times > 1:
                 option = shell_command("--expect", f"{base}:drained=on-purpose")
-                yield f"{base} was emptied {times} times; if on purpose, give the archiver {option}"
+                yield (
+                    f"{base} was emptied {times} times. If that is intended, pass {option} to "
+                    "`archive run`"
+                )
 
 
 class Point(Struct, frozen=True, kw_only=True):
     """An export, or a range of the stream, that can be restored."""
 
-    description: str
+    columns: Mapping[str, str]
+    """Its cells in a table, by the title of the column."""
     values: Values
     problems: Sequence[str] = ()
     damage: Sequence[str] = ()
@@ -173,6 +186,7 @@ class Accepted(Struct, frozen=True):
     """The losses that were accepted as intended."""
 
     lines: Sequence[str]
+    """A description of each."""
     values: Values
 
 
@@ -181,7 +195,7 @@ class Pruned(Struct, frozen=True):
 
     expired: Expired
     warnings: Sequence[str]
-    """Why more is kept than was asked for."""
+    """Why more is kept than was asked for. Lines after the first of each are advice."""
 
 
 class Backup(Protocol):

@@ -427,7 +427,7 @@ class Unopened(Struct, frozen=True):
     why: str
 
     def __str__(self) -> str:
-        return f"what happened before {shown_time(self.until_ms)} was not seen: {self.why}"
+        return f"the backup before {shown_time(self.until_ms)} could not be checked: {self.why}"
 
 
 class ChainEnd(Struct, frozen=True):

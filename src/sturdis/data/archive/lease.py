@@ -117,7 +117,7 @@ def await_release(store: Store, stop: Event, seconds: float) -> None:
 
 
 REPLACING = (
-    "let the credentials replace objects; on Google Cloud Storage that needs storage.objects.delete"
+    "allow overwriting objects. On Google Cloud Storage, that requires storage.objects.delete"
 )
 
 
@@ -299,6 +299,6 @@ class Lease:
         with suppress(SturdisError):
             if not self._has_warned and read(self._store) is not None:
                 self._has_warned = True
-                what = f"{layout.ARCHIVER} could not be updated; archiving goes on"
+                what = f"{layout.ARCHIVER} could not be updated, but the backup continues"
                 why = f"{error.why}. Until it is, the backup's status may show an old schedule"
                 self._warn(MaintenanceFailed(what, why, REPLACING))

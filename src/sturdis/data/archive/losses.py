@@ -375,7 +375,7 @@ def require_point(point: str | None, points: Sequence[str]) -> None:
             why=f"it only has lost jobs at {units.listed(points, 5)}"
             if points
             else "no loss was detected",
-            do=f"copy the --to value that `{sturdis()} archive status` shows for the loss",
+            do=f"pass --loss with an ID that `{sturdis()} archive status` lists",
         )
 
 
@@ -403,24 +403,30 @@ def advice(
     does not cover all.
     """
     restore = loss_command(store, point, only, (target, *options))
-    if _runs_in_cluster(target):
-        accept = PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
-    else:
-        accept = PLAIN.sturdis("archive", "accept", store, "--loss", short_id(point))
-    return alternatives(restore, accept)
+    return alternatives(restore, accept_command(store, point, only, target))
+
+
+def accept_command(store: str, point: str, only: Sequence[Queue], target: str) -> str:
+    """Return the command that acknowledges one loss."""
+    if runs_in_cluster(target):
+        return PLAIN.sturdis("archive", "accept", store, "--to", point, *_queue_options(only))
+    return PLAIN.sturdis("archive", "accept", store, "--loss", short_id(point))
 
 
 def loss_command(
     store: str, point: str, only: Sequence[Queue], into: Sequence[str], more: Sequence[str] = ()
 ) -> str:
     """Return the command that restores one loss. `into` is the target with its options."""
-    if _runs_in_cluster(into[0]):
+    if runs_in_cluster(into[0]):
         return restore_command(store, only, into, (point, "--only", *more))
     return PLAIN.sturdis("restore", store, "--into", *into, "--loss", short_id(point), *more)
 
 
-def _runs_in_cluster(target: str) -> bool:
-    """Such a command needs the user's version and the image's, and either may lack `--loss`."""
+def runs_in_cluster(target: str) -> bool:
+    """Return whether a command for `target` runs in Kubernetes.
+
+    It then needs the user's version and the image's, and either may lack `--loss`.
+    """
     return not target or bool(pod_namespace())
 
 

@@ -12,7 +12,7 @@ GRACE_MS = 60_000
 TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
 """Error codes that are not recorded: `status` sees them itself, and the proof is retried."""
 
-_NO_SERVER = "install the archived release of the server, or name it with the archiver's --server"
+_NO_SERVER = "install the server version that was backed up, or pass it to `archive run --server`"
 _NEEDING_A_SERVER = ("data.newer_server", "data.not_proven")
 
 
@@ -38,14 +38,14 @@ class Schedule(Struct, frozen=True):
         """Return why proofs are not happening; empty if they are."""
         proven_ms = last.time_ms if last else 0
         if self.failure and proven_ms <= self.failed_after_ms:
-            return f"the scheduled proof cannot run, so nothing is pruned: {self.failure}"
+            return f"the scheduled restore test cannot run, so nothing is pruned: {self.failure}"
         # One round may be missed, since a server or a store that is away for a moment costs one.
         since_ms = max(self.since_ms, proven_ms)
         if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
             return ""
         return (
-            f"a proof is overdue: one is due every {units.lasting(self.every_ms / 1000)}, and none "
-            f"has run since {shown_time(since_ms)}; read the archiver's messages"
+            f"a restore test is overdue: one is due every {units.lasting(self.every_ms / 1000)}, "
+            f"but none has run since {shown_time(since_ms)}. Read the log of the backup process"
         )
 
 
@@ -66,9 +66,9 @@ def failure_of(error: SturdisError) -> str:
     if error.code in TRANSIENT:
         return ""
     # This is stored, and the error's own advice may be a command that runs only where it arose.
-    remedy = "read the archiver's messages"
+    remedy = "read the log of the backup process"
     if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
         remedy = _NO_SERVER
     elif error.code == "target.not_allowed":
         remedy = error.do  # it names the rights
-    return " ".join(f"{error.what}: {error.why}; {remedy}".split())
+    return " ".join(f"{error.what}: {error.why}. {units.capitalized(remedy)}".split())

@@ -48,7 +48,7 @@ PING_BYTES = len(b"*1\r\n$4\r\nPING\r\n")
 
 FOR_A_CLUSTER = f"{USE_EXPORTS}\nThis backs up the queues of all masters"
 
-NO_ARCHIVER = "no archiver follows the server: its writes are not stored"
+NO_ARCHIVER = "no backup process is connected to the server, so its writes are not backed up"
 
 
 class Status(Struct, frozen=True):
@@ -124,17 +124,19 @@ def status_of(
     else:
         coverage = _coverage(store)
     if isinstance(info, Unseen):
-        faults.append(Fault("unknown", f"whether it is up to date is not known: {info.reason}"))
+        faults.append(
+            Fault("unknown", f"cannot check whether the backup is current: {info.reason}")
+        )
     if advice is None:
         advice = Advice(str(store), _archived(store, coverage.chains) if name == "TARGET" else name)
     review = shrinkage.reviewed(store)
     losses = shrinkage.listed(store, coverage.chains, review)
-    proof, unproven = proof_problems(store, archiver, advice)
+    proof, unproven = proof_problems(store, archiver)
     unreadable = limits.restore_problems(store, coverage.chains, proof)
     faults = [*_chain_faults(store, coverage, advice), *faults]
-    faults += (Fault("unproven", problem) for problem in unproven)
+    faults += (Fault("unproven", problem, advice.to_prove()) for problem in unproven)
     faults += (Fault("no_reader", problem) for problem in unreadable)
-    problems = [fault.message for fault in faults]
+    problems = [str(fault) for fault in faults]
     where = (advice.store, advice.target, advice.options)
     problems += (f"{loss}: {loss.advice(*where)}" for loss in losses if not loss.unknown)
     return Status(
@@ -164,17 +166,16 @@ def _archived(store: Store, chains: Sequence[Chain]) -> str:
 def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Fault]:
     if coverage.newest is None:
         return [Fault("empty", "nothing is stored yet")]
-    problems = list(coverage.newest.problems)
-    if problems and damage.recorded(store, coverage.chains[-1]):
-        problems[-1] += "; a running archiver now takes a new snapshot"
+    faults = [Fault("damaged", problem) for problem in coverage.newest.problems]
+    if faults and damage.recorded(store, coverage.chains[-1]):
+        fix = "wait for the backup process to take a new snapshot"
         if coverage.acknowledged is None:
-            problems[-1] += f"; if none runs, start `{advice.archive('run')}`"
-    return [Fault("damaged", problem) for problem in problems]
+            fix += f". If it is not running, start it:\n  {advice.archive('run')}"
+        faults[-1] = replace(faults[-1], fix=fix)
+    return faults
 
 
-def proof_problems(
-    store: Store, archiver: ArchiverRecord | None, advice: Advice
-) -> tuple[Proof | None, list[str]]:
+def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof | None, list[str]]:
     """Return the last proof, and why it has failed or a scheduled one is not happening.
 
     Raises:
@@ -186,7 +187,7 @@ def proof_problems(
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        problems.append(f"the result of the last proof cannot be read: {error.what}")
+        problems.append(f"cannot read the result of the last restore test: {error.what}")
     # damage is reported by its own record
     if proof is not None and proof.differences and not proof.damaged_chain:
         headline = "the last restore test did not match the server"
@@ -194,7 +195,7 @@ def proof_problems(
         problems.append(f"{headline}: {proof.differences[0]}")
     if archiver is not None and archiver.proofs is not None:
         problems += filter(None, [archiver.proofs.problem(proof, clock.now_ms())])
-    return proof, [f"{problem}; `{advice.archive('prove')}` tries it now" for problem in problems]
+    return proof, problems
 
 
 def _notes(
@@ -203,11 +204,14 @@ def _notes(
     keep_ms = archiver.proofs.keep_ms if archiver and archiver.proofs else 0
     if losses and keep_ms and losses[0].time_ms < clock.now_ms() - keep_ms:
         since = layout.shown_time(losses[0].time_ms)
-        yield f"more is kept than the retention asks for, until the loss of {since} is settled"
+        yield (
+            "restore points are kept beyond the retention period, until you restore or "
+            f"acknowledge the loss at {since}"
+        )
     if newest and newest.end_ms > clock.now_ms() + 5 * stamps.TOLERANCE_MS:
         yield (
-            "the archive's last time is in the future: the archiver's clock is or was ahead of "
-            "this one. A restore to a time warns if that affects it"
+            "the backup's last write is dated in the future, because the backup process's clock "
+            "is or was ahead of this machine's. A restore warns you if this affects it"
         )
 
 
@@ -291,16 +295,20 @@ def _compare(
     end = replies.number(info, "master_repl_offset")
     newest, acknowledged, faults = coverage.newest, coverage.acknowledged, []
     if cause := lost_master(info):
-        faults.append(Fault("behind", f"{cause}: the master's writes are not stored"))
+        faults.append(Fault("behind", f"{cause}, so the master's writes are not backed up"))
     if newest is not None and not is_of_server(newest, info):
-        message = "the last stored write is not of this server, or from before its restart"
+        message = (
+            "the backup's last write is from another server, or from before this one restarted"
+        )
         faults.append(Fault("other_server", message))
     if acknowledged is None:
         faults.append(Fault("no_archiver", NO_ARCHIVER))
     if faults or acknowledged is None or newest is None or newest.problems:
         return None, faults
     if acknowledged < end:
-        return end - acknowledged, [Fault("behind", f"a write is not stored after {seconds:.0f}s")]
+        return end - acknowledged, [
+            Fault("behind", f"a write was not backed up within {seconds:.0f}s")
+        ]
     if coverage.lacking:
         return end - _end_offset(newest), [Fault("behind", coverage.lacking)]
     return 0, []
@@ -324,17 +332,17 @@ def missing_tail(server: Address, info: Mapping[str, str], chain: ArchivedChain)
     start, end = _end_offset(chain), replies.number(info, "master_repl_offset")
     if start >= end:
         return ""
-    ends = f"the store ends at {layout.shown_time(chain.end_ms)}"
+    ends = f"the backup ends at {layout.shown_time(chain.end_ms)}"
     has_writes = _has_writes(server, info, start, end)
     if has_writes is None and end - start <= NOISE_BYTES:
         if (end - start) % PING_BYTES == 0:
             return ""
-        return f"{ends}; whether the server wrote since is not known: that needs PSYNC"
+        return f"{ends}. Checking for later writes requires the PSYNC permission"
     if has_writes is False:
         return ""
     return (
-        f"{ends}, {end - start} bytes before the server: it is an old copy, has lost its last "
-        "segments, or only the archiver of another store is at work"
+        f"{ends}, {end - start} bytes behind the server. It is an old copy, its last segments "
+        "are missing, or the backup process writes to another location"
     )
 
 

@@ -47,22 +47,22 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
         is_within = step.clock_ms <= time_ms <= 2 * step.time_ms - step.clock_ms
         if is_within and (later := _by_clock(store, restorable, step, time_ms)):
             warning = (
-                f"the archiver's clock was set back from {shown_time(step.time_ms)} to "
+                f"the backup process's clock was set back from {shown_time(step.time_ms)} to "
                 f"{shown_time(step.clock_ms)}, so it read {shown_time(time_ms)} twice"
             )
             if before is not None and before.stamp.time_ms > step.clock_ms:
                 return (
                     wanted,
-                    f"{warning}; this is the first time, and {later.option} is the second",
+                    f"{warning}. This is the first time, and {later.option} is the second",
                 )
             alternative = f", and {before.option} is the first" if before else ""
-            return later.at, f"{warning}; this is the second time{alternative}"
+            return later.at, f"{warning}. This is the second time{alternative}"
     known_ms = next((step.clock_ms for step in steps if step.clock_ms > time_ms), now_ms)
     if after is not None and time_ms <= known_ms < after.stamp.time_ms - TOLERANCE_MS:
         return wanted, (
-            f"the archiver's clock was ahead: the next writes have the time "
+            f"the backup process's clock was ahead: the next writes are dated "
             f"{shown_time(after.stamp.time_ms)}, and may have been made before "
-            f"{shown_time(time_ms)}. They are left out; `{sturdis()} archive log` shows their "
+            f"{shown_time(time_ms)}. They are not restored. `{sturdis()} archive log` shows their "
             "positions"
         )
     return wanted, ""

@@ -79,9 +79,9 @@ class AmbiguousError(UsageError):
         )
         super().__init__(
             "usage.moment",
-            f"{len(accidents):,} accidents fit, so nothing was restored",
+            f"{len(accidents):,} bulk deletions match, so nothing was restored",
             why="\n".join(lines + earlier),
-            do=f"run the command again with the --to{option} of the one to undo",
+            do=f"run the command again with the --to{option} of the deletion that you mean",
         )
         self.choices = choices
 

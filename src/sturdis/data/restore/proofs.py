@@ -17,5 +17,5 @@ def of_backup(backup: Backup, target: TargetRequest, program: str | None, tell: 
     proof = prove(target, str(backup.store), program, tell)
     keys, jobs = units.counted(proof.keys, "key"), units.counted(proof.jobs, "job")
     passed = f"{keys}, {jobs} in {units.counted(proof.queues, 'queue')}, at {proof.position}"
-    description = "not what the server has" if proof.differences else passed
+    description = "the restored data does not match the server" if proof.differences else passed
     return Proven(proof.differences, description, msgspec.to_builtins(proof))

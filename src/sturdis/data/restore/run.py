@@ -188,7 +188,7 @@ class Destination(Struct, frozen=True):
 def destination(target: TargetRequest) -> Destination:
     """Check that a server is empty and has no clients; errors as for `restore_into`."""
     reached = at_address(target, redis_url=True)
-    reached.require_one_server("restore", "restore into a single server, or a folder: --into DIR")
+    reached.require_one_server("restore", "restore into a single server, or pass --into DIR")
     reached.require_master("restore")
     with Link(reached.address) as link:
         require_unused(link, reached.address)
@@ -202,7 +202,7 @@ def staged(
     """Load a restore point, and yield the plan and the function that writes it to a server."""
     address = into.server.address
     with temporary_restore(request, tell, into.release) as (point, scratch), about_target():
-        databases = f"; keys keep their own databases, not {address.db}" if address.db else ""
+        databases = f" (keys keep their own databases, not {address.db})" if address.db else ""
         restored = replace(point, place=str(address), described=into.server.described + databases)
         dialect = dialect_for(scratch.link, into.release, address)
 

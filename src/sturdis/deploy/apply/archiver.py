@@ -23,12 +23,13 @@ SECONDS = 30.0
 LOOK_SECONDS = 1.0
 
 BEHIND = re.compile(
-    r"falls behind, and tries again: (?P<what>.*the (?:archive|backup) at .*)\n +why: +(?P<why>.*)"
+    r"(?:falling behind, retrying|falls behind, and tries again): "
+    r"(?P<what>.*the (?:archive|backup) at .*)\n +(?:Reason|why): +(?P<why>.*)"
 )
 UP_TO_DATE = "up to date again"
 """Patterns for the archiver's log messages, which cli/archive/notices.py writes.
 
-Older images call the backup "the archive".
+The second wording of each part of `BEHIND`, and "the archive", are those of older images.
 """
 
 

@@ -21,6 +21,7 @@ from sturdis.data.archive.exports import inventory, records, storage
 from sturdis.data.archive.exports.ledger.lag import REASONS
 from sturdis.data.archive.exports.records import Record
 from sturdis.data.archive.interface import (
+    KEPT_FOR_LOSS,
     QUIET,
     Accepted,
     Deletions,
@@ -68,7 +69,7 @@ class ExportsBackup:
         values = {"export": export, "losses": status.held, "unstored": lags}
         quiet = (self._loss(loss, advice) for loss in status.quiet)
         result = Status(
-            summary=[*_summary(status, advice, has_server=server is not None)],
+            summary=[*_summary(status)],
             proof=status.proof,
             faults=status.faults,
             losses=evictions.joined(self._loss(loss, advice) for loss in status.held),
@@ -98,8 +99,8 @@ class ExportsBackup:
 
     def _suspected(self, lacking: records.Loss, advice: Advice) -> Loss:
         description = (
-            f"this server lacks {units.counted(lacking.jobs, 'job')} of the one that was backed up."
-            " Restore them only if that one is gone, or they run on both"
+            f"this server is missing {units.counted(lacking.jobs, 'job')} from the server that was "
+            "backed up. Restore them only if that server is gone, or they will run on both"
         )
         loss = self._loss(lacking, advice)
         return replace(loss, kind="other server", is_certain=False, description=description)
@@ -136,52 +137,54 @@ class ExportsBackup:
                 proof = prove(self.store, newest, program)
         problems = inventory.status(self.store, server).problems
         values = (msgspec.to_builtins(proof) or {}) | {"differences": problems}
-        description = "not proven" if problems or proof is None else describe_proof(proof)
+        description = (
+            "the restore test failed" if problems or proof is None else describe_proof(proof)
+        )
         return Proven(problems, description, values)
 
     def prune(self, days: float, agree: Callable[[Expired], None], *, dry_run: bool) -> Pruned:
         """See `Backup.prune`."""
         since_ms = clock.now_ms() - round(days * DAY_MS)
         expired, open_losses = inventory.prune(self.store, since_ms, agree, dry_run=dry_run)
-        reasons = (inventory.describe_loss(loss, self.store) for loss in open_losses)
-        return Pruned(expired, [f"an older export is kept, since {reason}" for reason in reasons])
+        warnings = [
+            f"{KEPT_FOR_LOSS} {loss}:\n{inventory.advice(loss, self.store, 'TARGET')}"
+            for loss in open_losses
+        ]
+        return Pruned(expired, warnings)
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
         """See `Backup.accept`."""
         losses, lines = inventory.accept(self.store, queues, point), []
         for loss in losses:
             names = units.listed([queue.short for queue in loss.queues], 3)
-            lines.append(f"accepted the loss of {names} after {shown_time(loss.export_ms)}")
-        nothing = "nothing to accept; a loss counts once the next export is stored"
-        return Accepted(lines or [nothing], {"accepted": msgspec.to_builtins(losses) or None})
+            lines.append(f"the jobs that {names} lost after {shown_time(loss.export_ms)}")
+        return Accepted(lines, {"accepted": msgspec.to_builtins(losses) or None})
 
     def recording_damage(self) -> AbstractContextManager[None]:
         """See `Backup.recording_damage`."""
         return inventory.recording_damage(self.store)
 
 
-def _summary(status: inventory.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
+def _summary(status: inventory.Status) -> Iterator[tuple[str, str]]:
     if newest := status.newest:
-        when = f"{shown_time(newest.time_ms)}, {_age(newest.time_ms)} ago"
-        yield f"exported {when}: {content(newest)}"
-        yield from limits(newest, [*_can_lose(status)])
-    if not has_server:
-        yield f"server   not compared; name it: {advice.archive('status')}"
+        yield "Last write", f"{_age(status.reported_ms)} ago"
+        when = f"{_age(newest.time_ms)} ago ({shown_time(newest.time_ms)})"
+        yield "Last export", f"{when}, {content(newest)}"
+        yield from limits(newest, [*_at_risk(status)])
 
 
-def _can_lose(status: inventory.Status) -> Iterator[str]:
+def _at_risk(status: inventory.Status) -> Iterator[str]:
     coverage = status.coverage
     lags = sorted(coverage.lags, key=lambda lag: lag.since_ms)
     for lag in lags[:SHOWN_LAGS]:
         jobs = f"the jobs added to {lag.queue.short} in the last {_age(lag.since_ms)}"
-        yield f"can lose {jobs}: {REASONS[lag.cause]}"
+        yield f"{jobs}: {REASONS[lag.cause]}"
     if more := len(lags[SHOWN_LAGS:]):
-        yield f"can lose new jobs of {units.counted(more, 'more queue')}; --json lists all"
+        yield f"new jobs in {units.counted(more, 'more queue')} (--json lists all)"
     if not coverage.compared_ms:
-        yield "can lose unknown: the store was not compared with its server"
+        yield "unknown, because the backup was not compared with its server"
     elif not lags:
-        yield f"can lose no job that was added before {shown_time(coverage.compared_ms)}"
-    yield f"archiver last stored something {_age(status.reported_ms)} ago"
+        yield f"no job that was added before {shown_time(coverage.compared_ms)}"
 
 
 def _age(time_ms: int) -> str:
@@ -192,44 +195,52 @@ def _point(export: inventory.Stored) -> Point:
     when, record = shown_time(export.time_ms), export.record
     values: dict[str, object] = record_values(record) if record else {"time_ms": export.time_ms}
     values |= {"size": export.size, "problems": export.problems, "unknown": export.unknown or None}
-    jobs = f", {content(record)}" if record else ""
     return Point(
-        description=f"{when}  export, {units.human_bytes(export.size)}{jobs}",
+        columns={
+            "export": when,
+            "size": units.human_bytes(export.size),
+            "contents": content(record) if record else "unknown",
+        },
         values=values,
         problems=export.problems,
         is_damaged=bool(export.problems),
-        unknown=export.unknown and f"{when}  export, not read: {export.unknown}",
+        unknown=export.unknown and f"the export from {when} was not read: {export.unknown}",
     )
 
 
 def describe_proof(proof: Proof) -> str:
     """Return the result of a test restore as a sentence."""
     if proof.differences:
-        return f"the export of {proof.position} does not restore: {'; '.join(proof.differences)}"
-    return f"the export of {proof.position} restores all its {proof.jobs:,} jobs"
+        return (
+            f"the export from {proof.position} cannot be restored: {'; '.join(proof.differences)}"
+        )
+    return f"{units.counted(proof.jobs, 'job')} restored from the export of {proof.position}"
 
 
 def content(record: Record) -> str:
     """Describe an export's size, such as "120 jobs in 3 queues"."""
     masters = f" on {record.masters} masters" if record.masters > 1 else ""
-    return f"{record.jobs:,} jobs in {units.counted(len(record.queues), 'queue')}{masters}"
+    queues = units.counted(len(record.queues), "queue")
+    return f"{units.counted(record.jobs, 'job')} in {queues}{masters}"
 
 
-def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[str]:
-    """Yield labelled lines on what the backup covers, and what it can lose unless `measured`."""
+def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
+    """Yield labels and values on what the backup covers, and what it can lose unless `measured`."""
     every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
+    yield "Contents", "jobs, schedulers and queue settings, but no other keys"
     if record.is_journaled:
         window = units.lasting(record.journal_ms / 1000)
-        yield "covers   the queues' jobs, schedulers and settings; no other keys"
-        yield f"follows  the queues' events, with an export every {every}"
+        yield "Schedule", f"an export every {every}, and a change log in between"
     else:
-        yield f"covers   the queues' jobs, schedulers and settings, every {every}; no other keys"
-    yield from measured or [
-        f"can lose the jobs added in the last {window}; jobs that ran in that time may run again"
-    ]
+        yield "Schedule", f"an export every {every}"
+    expected = f"the jobs added in the last {window} (jobs that ran in that time may run again)"
+    yield "At risk", "\n".join(measured) or expected
     if record.full_every_ms:
         full = units.lasting(record.full_every_ms / 1000)
-        yield f"can lack changes without an event, such as updateData, of the last {full}"
+        yield (
+            "May be missing",
+            f"changes without an event, such as updateData, from the last {full}",
+        )
 
 
 def record_values(record: Record) -> dict[str, object]:

@@ -46,7 +46,7 @@ def compare(
     ):
         paired = live.pair_with(masters, server.sentinels, newest)
         if not paired.pairing.is_source:
-            message = f"the exports are of {newest.sources[0]}, not of this server"
+            message = f"the exports are from {newest.sources[0]}, not from this server"
             compared.faults.append(Fault("other_server", message))
             absent = () if is_routine else _since(store, newest, paired, []).losses
             open_losses = (loss for loss in absent if not (loss.is_made_up or loss.is_finished))
@@ -77,7 +77,7 @@ def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault
     except ArchiveError as error:
         if error.code != "archive.damaged":
             raise
-        faults.append(Fault("damaged", f"whether jobs are lost is unknown, since {error.what}"))
+        faults.append(Fault("damaged", f"cannot check for lost jobs, because {error.what}"))
         return Findings()
 
 

@@ -185,7 +185,7 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
     delay = _delay(record, reported_ms, compared.coverage, has_stopped=has_stopped)
     faults += (*filter(None, [delay]), *compared.faults, *_failures(record, proof, exporter, hints))
     held = retention.undecided(compared.losses, listing)
-    problems = [fault.message for fault in faults]
+    problems = [str(fault) for fault in faults]
     alarms = (loss for loss in held if loss.is_major)
     problems += (describe_loss(loss, store, hints.target, hints.options) for loss in alarms)
     notes = (*compared.notes, *_recent_gaps((*record.missed, *compared.missed)))
@@ -201,18 +201,22 @@ def _delay(
     """Return the strongest sign that new jobs are not being stored."""
     if is_overdue(newest, clock.now_ms()):
         due = shown_time(newest.time_ms + newest.window_ms)
-        message = f"the next export was due by {due}: `archive run --exports` stores none"
+        message = f"the next export was due by {due}, but the backup process has not stored it"
         return Fault("no_archiver", message)
     # A restart of the archiver takes a moment, which matters only if jobs arrive in it.
     is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_MS
     if (has_stopped and not is_restarting) or (
         newest.is_journaled and journal.is_overdue(reported_ms)
     ):
-        how = "the archiver was stopped" if has_stopped else "the journal ends"
-        return Fault("no_archiver", f"{how} at {shown_time(reported_ms)}: no later job is stored")
+        how = "the backup process was stopped" if has_stopped else "the change log ends"
+        return Fault(
+            "no_archiver", f"{how} at {shown_time(reported_ms)}, so later jobs are not backed up"
+        )
     if late := [lag.queue.short for lag in coverage.lags if lag.is_late]:
-        message = f"the events of {units.listed(late, 3)} are not being stored"
-        return Fault("behind", f"{message}; see whether the archiver runs, and read its messages")
+        message = f"the events of {units.listed(late, 3)} are not being backed up"
+        return Fault(
+            "behind", message, "check that the backup process is running, and read its log"
+        )
     return None
 
 
@@ -221,14 +225,14 @@ def _failures(
 ) -> Iterator[Fault]:
     """Yield the exports and test restores that the archiver could not make, with what to type."""
     if exporter.unread:
-        message = f"not all jobs are backed up, since {exporter.unread}; raise maxmemory"
+        message = f"not all jobs are backed up, because {exporter.unread}. Raise maxmemory"
         yield Fault("behind", message)
     if exporter.failure and exporter.failed_ms > newest.time_ms:
         yield Fault("behind", f"the last export failed: {exporter.failure}")
     if exporter.proofs and (unproven := exporter.proofs.problem(proof, clock.now_ms())):
-        yield Fault("unproven", f"{unproven}; `{hints.archive('prove')}` tries it now")
+        yield Fault("unproven", unproven, hints.to_prove())
     if proof is not None and proof.differences:
-        yield Fault("unproven", f"the last test restore failed: {proof.differences[0]}")
+        yield Fault("unproven", f"the last restore test failed: {proof.differences[0]}")
 
 
 def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:

@@ -116,7 +116,7 @@ class Loss(Struct, frozen=True):
 
     def __str__(self) -> str:
         names = units.listed([queue.short for queue in self.queues], 5)
-        verb = "has lost" if self.is_major else "has lost, or was told to delete,"
+        verb = "has lost" if self.is_major else "may have lost"
         jobs = f"{self.jobs:,} job{'s' * (self.jobs != 1)}"
         if not self.noticed_ms:
             when = layout.shown_time(self.export_ms)
@@ -159,20 +159,22 @@ class MissedEvents(Struct, frozen=True):
     def __str__(self) -> str:
         when = f"between {layout.shown_time(self.since_ms)} and {layout.shown_time(self.until_ms)}"
         if self.cause == "damaged":
-            return f"whether jobs were lost {when} is unknown: the exports before cannot be read"
+            return f"cannot check for jobs lost {when}, because the earlier exports are unreadable"
         if self.queue is None:
             keys = units.counted(self.keys, "key")
-            return f"the server evicted {keys} {when}; a job without its key runs without data"
+            return (
+                f"the server evicted {keys} {when}. A job whose key was evicted runs without data"
+            )
         if self.cause == "set back":
             event = f"{self.queue.short} went back to an earlier state {when}"
             return f"{event}: the server runs its jobs again, even those that had finished since"
         why = {
             "trimmed": "events were trimmed before they were read",
-            "unsubscribed": "nobody listened to its events",
+            "unsubscribed": "no client was subscribed to its events",
             "unsaved": "new jobs were deleted before they were read",
         }.get(self.cause, "its events were deleted before they were read")
-        gap = f"the journal has a gap in {self.queue.short} {when}: {why}"
-        return f"{gap}, so a restore may lack or repeat jobs of that time"
+        gap = f"the change log has a gap in {self.queue.short} {when}: {why}"
+        return f"{gap}, so a restore may miss or repeat jobs from that time"
 
 
 class Counters(Struct, frozen=True):

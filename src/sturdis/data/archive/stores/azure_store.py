@@ -17,7 +17,8 @@ from sturdis.data.archive.stores.bucket_settings import (
     check_endpoint,
     check_variables,
 )
-from sturdis.data.archive.stores.bucket_store import BucketStore, Provider
+from sturdis.data.archive.stores.bucket_store import BucketStore
+from sturdis.data.archive.stores.failures import Provider
 
 if TYPE_CHECKING:
     from obstore.store import AzureConfig, ClientConfig, RetryConfig
@@ -41,6 +42,8 @@ class AzureStore(BucketStore):
         credentials=f"{CONNECTION_STRING}, AZURE_STORAGE_KEY or the managed identity",
         settings=f"{CONNECTION_STRING}, or AZURE_STORAGE_ACCOUNT and AZURE_STORAGE_KEY",
         right_to_delete="deleting blobs",
+        endpoint="the storage account",
+        bucket="container",
     )
 
     def _open(self, options: "ClientConfig", retries: "RetryConfig") -> Container:

@@ -32,7 +32,7 @@ def check_variables(environ: Mapping[str, str], *names: str) -> None:
         if not environ.get(name, "").isprintable():
             raise SettingsError(
                 f"{name} contains a line break or another control character",
-                f"set {name} again; a file with Windows line endings or `echo | base64` adds one",
+                f"set {name} again. A file with Windows line endings or `echo | base64` adds one",
             )
 
 

@@ -3,11 +3,9 @@
 import contextlib
 import itertools
 import math
-import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, ClassVar, TypeVar
 
@@ -17,8 +15,9 @@ from obstore.store import ObjectStore as Bucket
 
 from sturdis.access.local import clock
 from sturdis.access.timing import TimedRequest
-from sturdis.data.archive.stores import store
+from sturdis.data.archive.stores import failures, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError
+from sturdis.data.archive.stores.failures import Provider
 from sturdis.data.archive.stores.store import ExistsError
 from sturdis.errors import ArchiveError
 from sturdis.text.logs import Logger
@@ -57,22 +56,8 @@ CHUNK = 32 << 10
 """The smallest chunk that a download yields. A broken download resumes after the last one."""
 
 _NEVER = timedelta(days=30)
-_ERROR = re.compile(r"<Code>(\w+)</Code>")
-_MESSAGE = re.compile(r"<Message>([^<]+)</Message>")
-_STATUS = re.compile(r"status code: (\d{3})")
 
 Result = TypeVar("Result")
-
-
-@dataclass(frozen=True)
-class Provider:
-    """A provider's URL scheme, and the names of its settings for error messages."""
-
-    scheme: str
-    credentials: str
-    settings: str
-    right_to_delete: str
-    private_ca: str = "SSL_CERT_FILE"
 
 
 class BucketStore(ABC):
@@ -154,10 +139,10 @@ class BucketStore(ABC):
         with self._request("read", name):
             result = self._retry(lambda: obstore.get(self._bucket, name))
             size, version = result.meta["size"], result.meta["e_tag"]
-            done, waiting_since, failures = 0, time.monotonic(), 0
+            done, waiting_since, retries = 0, time.monotonic(), 0
             while done < size:
                 try:
-                    if failures:
+                    if retries:
                         options: GetOptions = {"range": {"offset": done}}
                         result = obstore.get(self._bucket, name, options=options)
                         if (result.meta["size"], result.meta["e_tag"]) != (size, version):
@@ -167,14 +152,14 @@ class BucketStore(ABC):
                     for chunk in result.stream(CHUNK):
                         done += len(chunk)
                         yield bytes(chunk)
-                        waiting_since, failures = time.monotonic(), 0
+                        waiting_since, retries = time.monotonic(), 0
                 except exceptions.GenericError as error:
                     waited = time.monotonic() - waiting_since
                     if not _is_transient(error) or waited > RESUME_SILENCES * self._silence:
                         raise
                     logger.debug("retrying the download of %s from byte %d", name, done)
-                    clock.sleep(min(failures / 2, RETRY_SECONDS))
-                failures += 1
+                    clock.sleep(min(retries / 2, RETRY_SECONDS))
+                retries += 1
 
     def exists(self, name: str) -> bool:
         """Return whether there is an object, in one request."""
@@ -218,7 +203,7 @@ class BucketStore(ABC):
             try:
                 self._clients[key] = self._open(options, retries)
             except ValueError as error:
-                raise SettingsError(_summary(str(error))) from error
+                raise SettingsError(failures.summary(str(error))) from error
         return self._clients[key]
 
     @abstractmethod
@@ -229,8 +214,8 @@ class BucketStore(ABC):
             SettingsError: The variables or files of the provider cannot be used.
         """
 
-    def _why_refused(self) -> str:
-        return "the credentials are refused"
+    def _why_no_credentials(self) -> str:
+        return ""
 
     @contextlib.contextmanager
     def _uploader(
@@ -267,40 +252,28 @@ class BucketStore(ABC):
         try:
             yield
         except (exceptions.NotFoundError, FileNotFoundError) as error:
-            raise self._not_found(name, str(error)) from error
+            raise self._not_found(name, error) from error
         except (exceptions.PermissionDeniedError, exceptions.UnauthenticatedError) as error:
-            raise self._refusal(self._why_refused()) from error
+            raise self._refusal(error) from error
         except SettingsError as error:
             do = error.do or f"check {self.provider.settings}"
             raise store.unavailable(self._address, str(error), do) from error
         except exceptions.BaseError as error:
             raise self._failure(error) from error
 
-    def _refusal(self, why: str) -> ArchiveError:
-        do = (
-            f"check {self.provider.credentials}, and that they have read, write and list "
-            "permissions"
-        )
-        return store.unavailable(self._address, why, do)
+    def _refusal(self, error: Exception) -> ArchiveError:
+        why, do = failures.of_refusal(str(error), self.provider)
+        return store.unavailable(self._address, self._why_no_credentials() or why, do)
 
     def _failure(self, error: Exception) -> ArchiveError:
-        if _status(error) in ("401", "403"):  # obstore has no class for a refused listing
-            return self._refusal(f"{self._why_refused()} ({_summary(str(error))})")
-        if "InvalidCertificate" in str(error):
-            variable = self.provider.private_ca
-            do = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
-            return store.unavailable(
-                self._address, "the endpoint's TLS certificate is not trusted", do
-            )
-        silent = "the request timed out: " if _timed_out(error) else ""
-        return store.unavailable(self._address, silent + _summary(str(error)))
+        why, do = failures.of_request(str(error), self.provider, self._name)
+        return store.unavailable(self._address, self._why_no_credentials() or why, do)
 
-    def _not_found(self, name: str, message: str) -> ArchiveError:
+    def _not_found(self, name: str, error: Exception) -> ArchiveError:
         """Return the error for a 404, which may be about an object, a bucket or a user."""
-        code = _ERROR.search(message)
-        if code is None or code[1] in ("NoSuchKey", "BlobNotFound"):
+        if failures.error_code(str(error)) in ("", "NoSuchKey", "BlobNotFound"):
             return store.lacking(self._address, name)
-        return store.unavailable(self._address, _summary(message))
+        return self._failure(error)
 
 
 def _drain(buffer: bytearray) -> Iterator[bytes]:
@@ -318,8 +291,7 @@ def is_not_implemented(error: Exception) -> bool:
 
 def _status(error: Exception) -> str:
     """Return the HTTP status of an error; empty if no reply came."""
-    match = _STATUS.search(str(error))
-    return match[1] if match else ""
+    return failures.http_status(str(error))
 
 
 def _timed_out(error: Exception) -> bool:
@@ -331,11 +303,3 @@ def _is_transient(error: Exception) -> bool:
     if status := _status(error):
         return status in ("408", "429", "500", "502", "503", "504")
     return "InvalidCertificate" not in str(error)
-
-
-def _summary(message: str) -> str:
-    """Return the server's own error, or the client's without its debug output."""
-    code, text = _ERROR.search(message), _MESSAGE.search(message)
-    if code is None:
-        return message.partition("\n\nDebug source:")[0].strip()[:500]
-    return f"{code[1]}: {text[1].splitlines()[0]}" if text else code[1]

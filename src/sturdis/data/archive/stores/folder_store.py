@@ -8,7 +8,7 @@ from pathlib import Path
 
 from sturdis.access.local.files import sync_folder
 from sturdis.access.timing import TimedRequest
-from sturdis.data.archive.stores import store
+from sturdis.data.archive.stores import failures, store
 from sturdis.data.archive.stores.store import ExistsError
 from sturdis.text.logs import Logger
 
@@ -104,7 +104,11 @@ class FolderStore:
     def _require_root(self) -> None:
         # Never recreate a root that has vanished: its disk may have been unmounted.
         if self._has_existed and not self._root.is_dir():
-            raise store.unavailable(str(self), f"{self._root} no longer exists")
+            raise store.unavailable(
+                str(self),
+                f"{self._root} no longer exists",
+                "mount its disk, or put the directory back",
+            )
 
     @contextlib.contextmanager
     def _request(self, action: str, name: str) -> Iterator[None]:
@@ -119,4 +123,4 @@ class FolderStore:
             self._require_root()
             raise store.lacking(str(self), name) from error
         except OSError as error:
-            raise store.unavailable(str(self), f"{error.strerror}: {error.filename}") from error
+            raise store.unavailable(str(self), *failures.of_disk(error, str(self._root))) from error

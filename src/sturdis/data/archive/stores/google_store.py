@@ -16,7 +16,8 @@ from obstore.store import GCSStore
 
 from sturdis.data.archive.stores import contract, store
 from sturdis.data.archive.stores.bucket_settings import SettingsError, check_variables
-from sturdis.data.archive.stores.bucket_store import BucketStore, Provider
+from sturdis.data.archive.stores.bucket_store import BucketStore
+from sturdis.data.archive.stores.failures import Provider
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, RetryConfig

@@ -13,9 +13,9 @@ from sturdis.data.archive.stores.bucket_settings import SettingsError
 from sturdis.data.archive.stores.bucket_store import (
     REQUEST_SECONDS,
     BucketStore,
-    Provider,
     is_not_implemented,
 )
+from sturdis.data.archive.stores.failures import Provider
 from sturdis.errors import ArchiveError
 
 if TYPE_CHECKING:
@@ -39,6 +39,7 @@ class S3Store(BucketStore):
         settings="AWS_PROFILE, AWS_CA_BUNDLE and the files in ~/.aws",
         right_to_delete="s3:DeleteObject",
         private_ca="AWS_CA_BUNDLE",
+        endpoint="AWS_ENDPOINT_URL",
     )
 
     def __init__(self, bucket: str, prefix: str, *, silence: float = REQUEST_SECONDS) -> None:
@@ -127,5 +128,5 @@ class S3Store(BucketStore):
             do = "set AWS_REGION to the bucket's region, and check AWS_ENDPOINT_URL if it is set"
         return store.unavailable(self._address, why, do)
 
-    def _why_refused(self) -> str:
-        return self._no_credentials or super()._why_refused()
+    def _why_no_credentials(self) -> str:
+        return self._no_credentials

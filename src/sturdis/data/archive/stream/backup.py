@@ -18,6 +18,7 @@ from sturdis.data.archive import evictions, lease, run, segments
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.after_restores import with_restores
 from sturdis.data.archive.interface import (
+    KEPT_FOR_LOSS,
     QUIET,
     Accepted,
     Deletions,
@@ -45,6 +46,8 @@ from sturdis.text import units
 
 KINDS = {"flushall": "flush", "flushdb": "flush", "del": evictions.IN_STREAM}
 """The kinds of loss that are not named after their command."""
+
+_FLUSHES = {"flushall": "FLUSHALL", "flushdb": "FLUSHDB"}
 
 QUIET_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
 """How far back, and for how long, a restore searches for deletions that raise no alarm."""
@@ -78,7 +81,7 @@ class StreamBackup:
                     deleted = self._quiet(status, server, link)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
         result = Status(
-            summary=[*_summary(status, advice, has_server=server is not None)],
+            summary=[*_summary(status)],
             proof=status.proof,
             faults=status.faults,
             losses=evictions.joined(as_loss(loss, advice) for loss in status.losses),
@@ -98,7 +101,7 @@ class StreamBackup:
         of_servers = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)
         losses = [*of_servers, *quiet.of_events(events, lease.expected(self.store))]
         losses.sort(key=lambda loss: loss.time_ms)
-        with scripts.allowed(link, f"{server.name} refuses to show its queues"):
+        with scripts.allowed(link, f"{server.name} does not allow reading its queues"):
             return [loss for loss in losses[-KEPT_QUIET:] if not quiet.is_restored(link, loss)]
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
@@ -148,14 +151,15 @@ class StreamBackup:
         """See `Backup.prune`."""
         expired = run.prune(self.address, days, agree, dry_run=dry_run)
         loss = expired.held_by
-        warnings = [f"more is kept: {loss}: {loss.advice(self.address)}"] if loss else []
-        return Pruned(expired, warnings)
+        if loss is None:
+            return Pruned(expired, [])
+        return Pruned(expired, [f"{KEPT_FOR_LOSS} {loss}:\n{loss.advice(self.address)}"])
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
         """See `Backup.accept`."""
         losses = run.accept_losses(self.address, queues, point)
         values = {"accepted": losses[-1] if losses else None, "losses": losses}
-        lines = [f"accepted: {loss}" for loss in losses] or ["nothing to accept"]
+        lines = [str(loss) for loss in losses]
         return Accepted(lines, msgspec.to_builtins(values))
 
     def recording_damage(self) -> AbstractContextManager[None]:
@@ -163,16 +167,14 @@ class StreamBackup:
         return damage.recording_damage(self.store)
 
 
-def _summary(status: run.Status, advice: Advice, *, has_server: bool) -> Iterator[str]:
+def _summary(status: run.Status) -> Iterator[tuple[str, str]]:
     if status.chain is not None and status.chain.server:
         age = units.lasting(run.age_seconds(status.chain.end_ms))
-        yield f"stored   up to {shown_time(status.chain.end_ms)}, {age} ago"
+        yield "Last write", f"{age} ago ({shown_time(status.chain.end_ms)})"
     if status.behind == 0:
-        yield "behind   nothing: the store has the server's last write"
+        yield "Lag", "none, the backup has the server's last write"
     elif status.behind is not None:
-        yield f"behind   by {units.human_bytes(status.behind)}: the newest writes are not stored"
-    elif not has_server:
-        yield f"behind   unknown; name the server to compare: {advice.archive('status')}"
+        yield "Lag", f"{units.human_bytes(status.behind)} of writes are not backed up"
 
 
 def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
@@ -189,6 +191,7 @@ def as_loss(shrinkage: Shrinkage, advice: Advice) -> Loss:
         advice=shrinkage.advice(advice.store, advice.target, advice.options),
         noticed_ms=Chain(shrinkage.chain, (), ()).begun_ms if shrinkage.cause == "restart" else 0,
         came_back=shrinkage.came_back,
+        command=_FLUSHES.get(shrinkage.cause, ""),
     )
 
 
@@ -197,6 +200,7 @@ def _as_quiet(loss: QuietLoss) -> Loss:
         time_ms=loss.time_ms, point=loss.position, kind=KINDS.get(loss.cause, loss.cause),
         queues=tuple(loss.queues), jobs=loss.jobs, is_certain=False, description=QUIET,
         is_of_all_queues=loss.cause in ("flushall", "flushdb", "restart"), advice="", is_quiet=True,
+        command=_FLUSHES.get(loss.cause, ""),
     )  # fmt: skip
 
 
@@ -213,16 +217,21 @@ def _unseen_restart(chain: ArchivedChain, link: Link) -> Loss | None:
         jobs=None,
         is_certain=False,
         is_of_all_queues=True,
-        description="the server has restarted since the archive's end, or is another one",
+        description="the server has restarted since the last backed-up write, or is another server",
         advice="",
     )
 
 
 def _point(chain: ArchivedChain) -> Point:
-    span = f"{shown_time(chain.begin_ms)} to {shown_time(chain.end_ms)}"
-    content = f"{chain.segments} segments, {units.human_bytes(chain.size)}, {chain.server}"
     return Point(
-        description=f"{span}  {content}, from {chain.keys} keys on",
+        columns={
+            "from": shown_time(chain.begin_ms),
+            "to": shown_time(chain.end_ms),
+            "keys at start": f"{chain.keys:,}",
+            "segments": f"{chain.segments:,}",
+            "size": units.human_bytes(chain.size),
+            "server": chain.server,
+        },
         values=msgspec.to_builtins(chain),
         problems=chain.problems,
     )
@@ -232,10 +241,10 @@ def _verified_point(verified: Verified) -> Point:
     listed, unknown = _point(verified.chain), ""
     if verified.unknown:
         begin = shown_time(verified.chain.begin_ms)
-        unknown = f"the chain from {begin} was not read: {verified.unknown}"
+        unknown = f"the range from {begin} was not read: {verified.unknown}"
     values = {"read": verified.size, "damage": list(verified.damage), "advice": verified.advice}
     return Point(
-        description=listed.description,
+        columns=listed.columns,
         values={**listed.values, **values, "unknown": verified.unknown or None},
         problems=[problem for problem in listed.problems if problem not in verified.damage],
         damage=verified.damage,

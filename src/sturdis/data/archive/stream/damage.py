@@ -25,12 +25,13 @@ CODES = ("archive.damaged", "archive.moment")
 """Codes with which a restore fails at a damaged object."""
 
 RECORDED = (
-    f"a running archiver now takes a new snapshot; if none runs, start `{sturdis()} archive run`"
+    "the backup process now takes a new snapshot. If it is not running, start "
+    f"`{sturdis()} archive run`"
 )
 NOT_RECORDED = (
-    f"the damage could not be recorded, so the archiver does not know: run `{sturdis()} archive "
-    "verify` with the right to write to the store and with any --recipient that the archiver has, "
-    "and it takes a new snapshot"
+    "the damage could not be recorded, so the backup process does not know about it. To make it "
+    f"take a new snapshot, run `{sturdis()} archive verify` with write permission, and with the "
+    "same --recipient options as the backup process"
 )
 
 

@@ -91,7 +91,7 @@ def restore_problems(store: Store, chains: Sequence[Chain], proof: Proof | None)
         return []
     except (ValueError, IndexError) as unknown:
         error = no_reader(record.server, f"its snapshot: {unknown}")
-    return [f"{error.what}: {error.why}; to restore or prove it whole: {error.do}"]
+    return [f"{error.what}: {error.why}. For a full restore or a restore test, {error.do}"]
 
 
 def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[str, ...]:
@@ -112,7 +112,7 @@ def _read_left_out(store: Store, chain: Chain, record: SnapshotRecord) -> tuple[
 
 def _shown_installed(installed: Sequence[Release]) -> str:
     releases = ", ".join(map(str, installed)) or "none"
-    return f"a restore loads it into a scratch server first; installed: {releases}"
+    return f"a restore first loads it into a temporary Redis server. Installed: {releases}"
 
 
 def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreLimited]:
@@ -122,7 +122,7 @@ def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreL
     is_translated = may_translate and translating_server(installed) is not None
     if not is_translated and not any(servers.can_follow(server, archived) for server in installed):
         yield RestoreLimited(
-            f"no server on this machine is known to load an archive of {archived}",
+            f"no server on this machine is known to load a backup of {archived}",
             _shown_installed(installed),
             f"put {archived} or newer on PATH, or restore with --server PATH",
         )

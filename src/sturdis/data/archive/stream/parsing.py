@@ -38,7 +38,7 @@ class StreamError(Exception):
     """The stream has invalid RESP at an offset."""
 
     def __init__(self, offset: int) -> None:
-        super().__init__(f"byte {offset} of the stream is not of a command")
+        super().__init__(f"byte {offset} of the replication stream is not part of a command")
 
 
 class StreamCommand(Struct, frozen=True):

@@ -36,7 +36,7 @@ class Restart(Event):
         return super().values() | {"accident": "restart", "jobs": None}
 
     def __str__(self) -> str:
-        return "the server came back with less than it had"
+        return "a restart that lost data"
 
 
 def is_one_accident(first: Event, other: Event) -> bool:

@@ -157,8 +157,8 @@ class Chooser:
 
     def _searched(self) -> str:
         since = shown_time(self._unsearched_ms or self.listing.times[0])
-        caveat = "; earlier exports were not searched" if self._unsearched_ms else ""
-        return f"the exports and events since {since} show none that fits{caveat}"
+        caveat = ". Earlier exports were not searched" if self._unsearched_ms else ""
+        return f"the exports and events since {since} show no matching deletion{caveat}"
 
     @cached_property
     def _newest(self) -> Record:

@@ -33,7 +33,9 @@ class ExportsSource:
     store: Store
     needs_server: ClassVar[bool] = True
     extent: ClassVar[str] = "that the exports show"
-    unused_options: ClassVar[dict[str, str]] = {"--server": "exports need no scratch server"}
+    unused_options: ClassVar[dict[str, str]] = {
+        "--server": "export mode needs no temporary Redis server"
+    }
 
     def prepare(
         self, request: Request, moment: str, server: Reached | None, warn: Callable[[str], None]
@@ -88,13 +90,16 @@ class ExportsSource:
     ) -> None:
         """See `Source.require_coverage`. The live server was compared, so nothing was missed."""
 
-    def heading(self, found: Found) -> Iterator[str]:
-        """See `Source.heading`."""
+    def causes(self, found: Found) -> Iterator[str]:
+        """See `Source.causes`."""
         for accident in found.accidents[:SHOWN]:
             kind = accident.kind or "an unknown cause"
             yield f"Deleted by {kind}, noticed at {times.shown(accident.noticed_ms)}."
         if len(found.accidents) > SHOWN:
             yield f"Not shown: {len(found.accidents) - SHOWN:,} more. Use --json to list all."
+
+    def heading(self, found: Found) -> Iterator[str]:
+        """See `Source.heading`."""
         if unsaved := sum(accident.unsaved for accident in found.accidents):
             yield (
                 f"Cannot restore {units.counted(unsaved, 'job')} whose data was not yet backed up."
@@ -117,10 +122,8 @@ class ExportsSource:
             yield f"Using the export from {times.shown(time_ms)} ({age} ago)."
             yield "Jobs added after that export may not be restored."
         if found.since_ms is not None and found.since_ms < found.start_ms:
-            yield f"exports  begin at {times.shown(found.start_ms)}, after the time that you named"
-            yield (
-                "         what was deleted before the first is not in the store; it cannot return"
-            )
+            yield f"The backup starts at {times.shown(found.start_ms)}, after the requested time."
+            yield "Jobs that were deleted before that cannot be restored."
 
     def values(self, found: Found) -> dict[str, object]:
         """See `Source.values`."""

@@ -41,7 +41,7 @@ from sturdis.model.bullmq.queues import Queue, named
 from sturdis.model.commands import PLAIN
 
 CATCH_UP = (
-    "If the archiver is stopped, start it first, and repeat this command when it has caught up"
+    "If the backup process is stopped, start it, and repeat this command once it has caught up"
 )
 
 
@@ -53,9 +53,9 @@ class StreamSource:
     address: str
     """The store's address as the user typed it."""
     needs_server: ClassVar[bool] = False
-    extent: ClassVar[str] = "in the time that the archive covers"
+    extent: ClassVar[str] = "in the period that the backup covers"
     unused_options: ClassVar[dict[str, str]] = {
-        "--again": "it is for --queue with a store of exports, which do not show what has run"
+        "--again": "it only applies to export mode, which cannot show which jobs have run"
     }
 
     def prepare(
@@ -63,7 +63,9 @@ class StreamSource:
     ) -> Request:
         """See `Source.prepare`."""
         if server:
-            server.require_one_server("restore --queue", "name the single server that was archived")
+            server.require_one_server(
+                "restore --queue", "pass the single server that was backed up"
+            )
             with server.link() as link:
                 request = replace(request, is_current=wait_for_archiver(self.store, link, warn))
         chains = segments.chains(self.store)
@@ -159,8 +161,8 @@ class StreamSource:
             else "add --into redis://HOST:PORT to compare the backup with the server",
         )
 
-    def heading(self, found: Found) -> Iterator[str]:
-        """See `Source.heading`."""
+    def causes(self, found: Found) -> Iterator[str]:
+        """See `Source.causes`."""
         if found.since_ms is not None:
             yield f"Searched the backup from {times.shown(found.since_ms)}."
         accidents = [event for event in found.events if event.kind != "remove"]
@@ -168,6 +170,9 @@ class StreamSource:
             yield f"Deleted at {times.shown(event.time_ms)}: {event}"
         if len(accidents) > SHOWN:
             yield f"Not shown: {len(accidents) - SHOWN:,} more. Use --json to list all."
+
+    def heading(self, found: Found) -> Iterator[str]:
+        """See `Source.heading`."""
         for gap in found.gaps[:SHOWN]:
             yield f"Gap in the backup: {times.shown(gap.since_ms)} to {times.shown(gap.until_ms)}"
         if found.gaps:
@@ -189,8 +194,10 @@ def wait_for_archiver(store: Store, link: Link, warn: Callable[[str], None]) -> 
     """Wait until the archive has all of the server's writes. If not, warn and return False."""
     status = status_of(store, link)
     if status.behind != 0:
+        reason = status.faults[0].message if status.faults else status.problems[0]
         warn(
-            f"the archive may lack the latest writes: {status.problems[0]}. Later deletions may be"
-            f" missed, and a job that was restored in another way since may run again. {CATCH_UP}"
+            f"the backup may be missing the latest writes: {reason}. Later deletions may be "
+            f"missed, and a job that was restored in another way since may run again. "
+            f"{CATCH_UP}"
         )
     return status.behind == 0

@@ -121,7 +121,7 @@ def search(request: MissingRequest, live: Link | None, path: Path | None, tell: 
         replay = stream.Search(undo, folder, tell)
         lost, saved = replay.follow(positions={loss.position for loss in deletions}), None
         if path and not all(jobs.is_empty for jobs in lost):
-            replay.write(lost, path, "name another file with --export FILE")
+            replay.write(lost, path, "pass another file with --export FILE")
             saved = sum(len(jobs.restored) for jobs in lost)
     result = replay.found(lost)
     schedulers = {jobs.queue: names for jobs in lost if (names := _lost_schedulers(live, jobs))}

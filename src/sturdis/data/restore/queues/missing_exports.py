@@ -48,7 +48,7 @@ def search(
     with (
         temporary_folder("missing") as folder,
         server.link() as link,
-        scripts.allowed(link, f"{server.name} refuses to show its queues"),
+        scripts.allowed(link, f"{server.name} does not allow reading its queues"),
     ):
         chooser = Chooser(store, link, (), FolderStore(str(folder / "new")), server.sentinels)
         parts = [chooser.part_of(loss) for loss in losses]

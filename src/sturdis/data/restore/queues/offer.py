@@ -19,8 +19,8 @@ class Offer(Struct, frozen=True):
     """What the user can choose to undo, in the order of the list."""
     earlier: Sequence[Loss] = ()
     """Older deletions that raise no alarm, which only JSON lists."""
-    default: int = 0
-    """The number of the loss that is undone unless the user chooses others; 0 for none."""
+    default: Sequence[int] = ()
+    """The numbers of the losses that are restored unless the user chooses others."""
     refusal: SturdisError | None = None
     """Why nothing is restored unless a loss is chosen; None if all data is restored."""
 
@@ -37,7 +37,7 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
     quiet = status.quiet[-SHOWN_QUIET:]
     losses = [*quiet, *status.losses, *filter(None, [status.suspected])]
     numbers = range(len(quiet) + 1, len(losses) + 1)
-    likeliest = [number for number in numbers if losses[number - 1].is_certain] or numbers
+    likeliest = [number for number in numbers if losses[number - 1].is_certain]
     # After a flush, the latest point is as empty as the server. The user wants the lost jobs.
     if obstacle is None and losses and not is_agreed:
         what, why = (
@@ -48,7 +48,7 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
             "usage.not_agreed", what, why=why, do="choose an earlier point with --to"
         )
     refusal = obstacle and _refusal(obstacle, status, has_losses=bool(losses))
-    return Offer(losses, status.quiet[:-SHOWN_QUIET], max(likeliest, default=0), refusal)
+    return Offer(losses, status.quiet[:-SHOWN_QUIET], likeliest or [*numbers[-1:]], refusal)
 
 
 def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> SturdisError:
@@ -57,10 +57,11 @@ def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> Stu
     # A backup by exports cannot restore a whole server, so that obstacle is not worth showing.
     has_only_queues = obstacle.code == "archive.foreign"
     if has_losses:
-        why = "no loss was chosen" if has_only_queues else f"no loss was chosen, and {what}: {why}"
+        full = f". A full restore is not possible, because {what}: {why}"
+        why = f"no loss was chosen{'' if has_only_queues else full}"
         do = (
-            "run the command that is listed for a loss. To choose interactively, run this "
-            "command in a terminal without --yes"
+            "run one of the listed commands, or run this command in a terminal without --yes to "
+            "choose a loss"
         )
         return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=do)
     if has_only_queues:

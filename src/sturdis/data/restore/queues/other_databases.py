@@ -7,7 +7,7 @@ from msgspec import Struct
 from sturdis.access.reach.reached import Reached
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.interface import Backup, Loss
-from sturdis.data.archive.losses import restore_command
+from sturdis.data.archive.losses import loss_command
 from sturdis.data.restore.queues.outcomes import SHOWN, Request
 from sturdis.errors import SturdisError
 from sturdis.model.bullmq.queues import Queue, queue_values
@@ -49,7 +49,7 @@ def left_out(
         # The stream knows its losses by itself; exports see the latest only on the server.
         status = backup.status(whole_server if backup.kind == "exports" else None, advice)
     except SturdisError as error:  # no reason to refuse the restore
-        warn(f"whether other databases have lost jobs is unknown: {error.what}")
+        warn(f"cannot check other databases for lost jobs: {error.what}")
         return []
     bases = {queue.base for queue in request.queues}
     parts = []
@@ -70,4 +70,4 @@ def left_out(
 
 def _command(loss: Loss, queues: Sequence[Queue], advice: Advice) -> str:
     into = (advice.target, *advice.options)
-    return restore_command(advice.store, queues or loss.named_queues, into, (loss.point, "--only"))
+    return loss_command(advice.store, loss.point, queues or loss.named_queues, into)

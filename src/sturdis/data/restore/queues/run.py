@@ -53,8 +53,11 @@ class Source(Protocol):
     ) -> None:
         """Raise `archive.behind` with the headline `what` if a deletion may have been missed."""
 
+    def causes(self, found: Found) -> Iterator[str]:
+        """Yield the first lines of the plan, on what deleted the jobs."""
+
     def heading(self, found: Found) -> Iterator[str]:
-        """Yield the first lines of the plan."""
+        """Yield the lines after those, on what the backup covers."""
 
     def values(self, found: Found) -> dict[str, object]:
         """Return the JSON fields that only this source has."""

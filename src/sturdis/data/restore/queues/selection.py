@@ -63,7 +63,7 @@ class Candidate(Struct, frozen=True):
     def what(self) -> str:
         """The accident's kind and number of jobs, for messages."""
         jobs = units.counted(self.unfinished + self.finished, "job")
-        return f"{self.kind or 'unexplained'}: brings back {jobs}"
+        return f"{self.kind or 'unknown cause'}: {jobs}"
 
     def __str__(self) -> str:
         return f"{shown_time(self.time_ms)} ({self.what})"

@@ -35,7 +35,7 @@ MADE_UP = b"the key count has recovered"
 """Content of `layout.ACCEPTED` once the key count has recovered. Lost jobs are still reported."""
 
 _EVENTS: Mapping[Cause, str] = {
-    "restart": "the server came back",
+    "restart": "a restart",
     "flushall": "a FLUSHALL",
     "flushdb": "a FLUSHDB",
     "obliterate": "an obliterate",
@@ -83,35 +83,35 @@ class Shrinkage(Struct, frozen=True):
         when = layout.shown_time(self.time_ms)
         if not self.held_chain:
             return (
-                f"the server came back with {self.keys_after} keys, and the archive holds "
-                f"{self.keys_before} at {when}"
+                f"the server came back with {units.counted(self.keys_after, 'key')}, but the "
+                f"backup has {self.keys_before:,} at {when}"
             )
-        event = _EVENTS[self.cause]
+        event = f"{_EVENTS[self.cause]} {'after' if self.cause == 'restart' else 'at'} {when}"
         if not self.queues:
-            return f"jobs of {when} may be missing since {event}: {self.unknown}"
+            return f"the server may have lost jobs in {event}: {self.unknown}"
         count = sum(missing.jobs for missing in self.queues)
         names = units.listed([missing.name.short for missing in self.queues], 5)
-        jobs = f"{count:,} job{'s' * (count != 1)} of {names}, which the archive holds at {when}"
+        jobs = f"{units.counted(count, 'job')} of {names}"
         if self.unknown:
-            return f"since {event}, it may lack {jobs}: {self.unknown}"
-        return f"since {event}, {'it' if self.cause == 'restart' else 'the server'} lacks {jobs}"
+            return f"the server may have lost {jobs} in {event}: {self.unknown}"
+        return f"the server has lost {jobs} in {event}"
 
     def advice(self, store: str, target: str = "TARGET", options: Sequence[str] = ()) -> str:
         """Return the commands that restore what is missing, or accept its loss."""
-        accept = PLAIN.sturdis("archive", "accept", store, "--to", self.position)
+        accept = losses.accept_command(store, self.position, (), target)
         if self.held_chain and not self.unknown:
             is_narrow = self.is_partly_accepted or self.cause in OF_ONE_QUEUE
             lost = [missing.name for missing in self.queues]
             target = losses.target_for(target, lost)
             return losses.advice(store, self.position, target, lost if is_narrow else [], options)
         if self.held_chain:
-            return f"that point is kept, for --to {self.position}, until you run {accept}"
+            return f"the backup keeps --to {self.position} until you acknowledge the loss: {accept}"
         restore = PLAIN.sturdis("restore", store, "--to", self.position, "--dry-run")
         return losses.alternatives(restore, accept)
 
     def notice(self, store: str, target: str, options: Sequence[str] = ()) -> Shrunk:
         """Return the notice with which an archiver reports this loss."""
-        why = "a restore of the latest point would lack them; nothing that holds them is pruned"
+        why = "the latest restore point does not have this data. The earlier points are not pruned"
         return Shrunk(str(self), why, self.advice(store, target, options))
 
 

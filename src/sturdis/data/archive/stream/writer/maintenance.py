@@ -254,8 +254,8 @@ class Maintenance:
             why = f"its process could not be started: {error.strerror}"
         except msgspec.DecodeError:
             why = f"its process ended with status {child.returncode}"
-        do = f"{sturdis()} archive prove TARGET STORE    shows more"
-        failed = MaintenanceFailed("the archive was not maintained", why, do)
+        do = f"for details, run:\n  {sturdis()} archive prove TARGET STORE"
+        failed = MaintenanceFailed("the backup maintenance failed", why, do)
         return Outcome(failed=failed, obstacle=why)
 
     def _communicate(self, child: "subprocess.Popen[bytes]", request: bytes | None) -> bytes:

@@ -320,7 +320,7 @@ class Session:
         upload, now = self._upload, time.monotonic()
         if upload is not None and now - upload.since > SLOW_SECONDS + self._archiver.every:
             why = f"a write has waited {now - upload.since:.0f}s for its upload"
-            self._archiver.report_delay(f"the archive at {self._archiver.store} is slow", why)
+            self._archiver.report_delay(f"the backup at {self._archiver.store} is slow", why)
         if upload is None or not upload.attempt.done() or now < upload.retry_at:
             return
         if upload.retry_at:

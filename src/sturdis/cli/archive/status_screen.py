@@ -1,0 +1,144 @@
+"""The screen of `archive status`."""
+
+from collections.abc import Iterator, Sequence
+
+from sturdis.access.local import clock
+from sturdis.cli.archive import encryption, loss_screen
+from sturdis.cli.shared import screen
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.interface import Backup, Loss, Status
+from sturdis.data.archive.layout import Proof
+from sturdis.model.auto_restore import AutoRestore
+from sturdis.model.commands import PLAIN
+from sturdis.text import units
+
+SHOWN_UNCERTAIN = 3
+"""Maximum number of uncertain losses that are printed."""
+
+_MODES = {"stream": "replication mode", "exports": "export mode"}
+
+_STATES = {
+    "empty": "is empty",
+    "damaged": "is damaged",
+    "no_archiver": "is not current",
+    "behind": "is not current",
+    "other_server": "is not current",
+    "no_reader": "cannot be restored on this machine",
+    "unproven": "has not passed its restore test",
+    "unknown": "could not be fully checked",
+}
+"""What each kind of fault says about the backup, the worst first."""
+
+
+def text(backup: Backup, status: Status, *, has_server: bool) -> str:
+    """Return the verdict, the facts, each problem with its fix, and the notes."""
+    fields = (
+        ("Location", f"{status.advice.store} ({_MODES[backup.kind]})"),
+        *status.summary,
+        ("Restore test", _restore_test(status.proof)),
+        ("Encryption", encryption.summary(backup.store)),
+    )
+    recent = [record for record in status.auto_restores if record.is_recent(clock.now_ms())]
+    certain = [loss for loss in status.losses if loss.is_certain]
+    open_ids = {part.short_id for loss in certain for part in (loss, *loss.parts)}
+    # Why a loss was not restored automatically belongs next to the command that restores it.
+    unrestored = [
+        record for record in recent if record.state != "restored" and open_ids & {*record.losses}
+    ]
+    others = (_auto_restore(record) for record in recent if record not in unrestored)
+    notes = (*encryption.notes(backup.store), *others, *_notes(status, has_server=has_server))
+    return screen.sections(
+        _headline(status, has_server=has_server),
+        screen.fields(fields),
+        loss_screen.faults_text(status.faults, "problem"),
+        *_losses(certain, unrestored, status.advice),
+        loss_screen.stuck_text(status.stuck_problems),
+        *_uncertain([loss for loss in status.losses if not loss.is_certain], status.advice),
+        loss_screen.notes_text(notes),
+    )
+
+
+def _headline(status: Status, *, has_server: bool) -> str:
+    codes = {fault.code for fault in status.faults}
+    healthy = "is current" if has_server else "has no known problems"
+    state = next((words for code, words in _STATES.items() if code in codes), healthy)
+    joint = "and" if codes else "but"
+    if certain := [loss for loss in status.losses if loss.is_certain]:
+        state += (
+            f", {joint} Redis has lost {'jobs' if any(loss.jobs for loss in certain) else 'data'}"
+        )
+    elif status.stuck_problems:
+        state += f", {joint} some jobs are stuck after a restore"
+    return screen.headline(f"The backup {state}", "red" if status.problems else "green")
+
+
+def _restore_test(proof: Proof | None) -> str:
+    if proof is None:
+        return "never run"
+    if proof.damaged_chain and proof.differences:
+        return "not run since damage was found"
+    verdict = "failed" if proof.differences else "passed"
+    return f"{verdict} {_age(proof.time_ms)} ago"
+
+
+def _age(time_ms: int) -> str:
+    return units.lasting(max(0, clock.now_ms() - time_ms) / 1000)
+
+
+def _auto_restore(record: AutoRestore) -> str:
+    summary = f"{_age(record.time_ms)} ago, the backup process {record.summary}."
+    return "\n".join((summary, *record.details))
+
+
+def _losses(losses: Sequence[Loss], unrestored: Sequence[AutoRestore], advice: Advice) -> list[str]:
+    if not losses:
+        return []
+    remarks = (*map(loss_screen.remark, losses), *map(_auto_restore, unrestored))
+    restore = (_restore_command(loss, advice) for loss in losses)
+    accept = (loss_screen.accept_command(loss, advice) for loss in losses)
+    return [
+        loss_screen.table(losses),
+        screen.lines(
+            *map(screen.paragraph, remarks),
+            screen.suggestion("Restore them:", *restore),
+            screen.suggestion("If this was intended:", *accept),
+        ),
+    ]
+
+
+def _restore_command(loss: Loss, advice: Advice) -> str:
+    if loss.queues:
+        return loss_screen.restore_command(loss, advice)
+    # Keys outside of queues come back only with a full restore.
+    return PLAIN.sturdis("restore", advice.store, "--to", loss.point, "--dry-run")
+
+
+def _uncertain(losses: Sequence[Loss], advice: Advice) -> Iterator[str]:
+    if not (shown := losses[-SHOWN_UNCERTAIN:]):
+        return
+    hidden = units.counted(len(losses) - len(shown), "earlier deletion")
+    yield screen.lines(
+        screen.headline("Possible losses, which raise no alert", "yellow"),
+        loss_screen.table(shown),
+        screen.paragraph(f"Not shown: {hidden}. Use --json to list all.")
+        if len(losses) > len(shown)
+        else "",
+    )
+    restore = (_restore_command(loss, advice) for loss in shown)
+    accept = (loss_screen.accept_command(loss, advice) for loss in shown)
+    yield screen.lines(
+        *(screen.paragraph(loss_screen.remark(loss)) for loss in shown),
+        screen.suggestion("The backup keeps these jobs. To restore them, run:", *restore),
+        screen.suggestion("To let them be pruned, run:", *accept),
+    )
+
+
+def _notes(status: Status, *, has_server: bool) -> Iterator[str]:
+    yield from (*status.notes, *status.habits())
+    advice, proof = status.advice, status.proof
+    if not has_server:
+        command = advice.archive("status")
+        yield f"the backup was not compared with the server. To do that, run:\n  {command}"
+    is_advised = any(fault.code == "unproven" for fault in status.faults)
+    if not is_advised and (proof is None or (proof.damaged_chain and proof.differences)):
+        yield f"to test a restore, run:\n  {advice.archive('prove')}"

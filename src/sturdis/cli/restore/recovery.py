@@ -1,0 +1,234 @@
+"""`sturdis restore --loss`, `--queue` and `--all-queues`: restores jobs into a running server."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from sturdis.access.bullmq.rules import Policy
+from sturdis.access.reach.reached import Reached
+from sturdis.access.reach.server import at_address
+from sturdis.cli.archive import loss_screen
+from sturdis.cli.restore import point, queues
+from sturdis.cli.restore.jobs import Done
+from sturdis.cli.restore.losses import Listing
+from sturdis.cli.restore.typed import Typed
+from sturdis.cli.shared import screen
+from sturdis.cli.shared.output import CancelledError, Output
+from sturdis.cli.shared.progress import show_copying, spinner
+from sturdis.data.archive import blocked
+from sturdis.data.archive.advice import Advice
+from sturdis.data.archive.interface import Loss, Status
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.restore import plan, points
+from sturdis.data.restore.queues import by_loss
+from sturdis.data.restore.queues.other_databases import left_out
+from sturdis.data.restore.queues.outcomes import Options, Request
+from sturdis.data.restore.queues.run import source_of
+from sturdis.errors import OK, USAGE, SturdisError, TargetError, UsageError
+from sturdis.text.invocation import sturdis
+
+if TYPE_CHECKING:
+    from sturdis.model.bullmq.queues import Queue
+
+
+class Recovery:
+    """The restores of queues that one command makes, and the check that follows them."""
+
+    def __init__(self, output: Output, typed: Typed) -> None:
+        self._output, self._typed = output, typed
+        self._backup = open_backup(typed.store)
+        self._source = source_of(self._backup, typed.store)
+        self._refuse_other_options()
+        self._server = _live_server(typed, is_needed=self._source.needs_server or not typed.dry_run)
+        policy = Policy(typed.include_removed, typed.new_ids, typed.rerun_active)
+        options = Options(policy, typed.pause, typed.release or 0, typed.again)
+        self._request = Request(typed.store, (), plan.Latest(), options, typed.only, typed.server)
+        self._touched: dict[str, tuple[Reached, set[Queue]]] = {}
+        """The queues to check, by the address through which they were restored."""
+
+    def of_queues(self, wanted: plan.Wanted) -> int:
+        """Restore what `--queue` or `--all-queues` selects, and return the exit code."""
+        output, typed, source = self._output, self._typed, self._source
+        request = replace(self._request, wanted=wanted)
+        with self._restoring():
+            request = source.prepare(request, typed.moment, self._server, output.warning)
+            point.warn_of_future(output, wanted, "nothing was deleted after it")
+            if typed.queue:
+                names = source.look_up(typed.queue, typed.server, show_copying)
+                request = replace(request, queues=names)
+            try:
+                done = self._recover(request, self._server)
+            except points.AmbiguousError as error:
+                chosen = point.ask_which(output, error, yes=typed.yes)
+                done = self._recover(replace(request, wanted=chosen.point, only=True), self._server)
+        self._finish(done.values)
+        return done.status
+
+    def of_typed_losses(self) -> int:
+        """Restore the losses that `--loss` selects, and return the exit code."""
+        typed, server = self._typed, self._server
+        advice = Advice.of(typed.store, server) if server else Advice(typed.store)
+        with spinner("Looking for lost jobs"):
+            status = self._backup.status(server, advice, "restore")
+        if losses := by_loss.selected(status, typed.loss):
+            return self.of_losses(losses)
+        if self._output.json:
+            problems = [str(fault) for fault in status.faults]
+            self._output.value(self._values([]) | {"stuck": [], "problems": problems})
+        else:
+            self._output.text(self._nothing_lost(status))
+        return OK
+
+    def of_losses(self, losses: Sequence[Loss]) -> int:
+        """Restore losses, each after its own question, and return the exit code."""
+        status, results = OK, list[dict[str, object]]()
+        # Restored jobs go to the front of their queue, so the oldest run first in this order.
+        for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
+            if number and not self._output.json:
+                self._output.aside("")
+            try:
+                done = self._of_loss(loss)
+            except CancelledError as error:
+                if self._output.json:
+                    return self._fail(error, results)
+                self._output.error(error)
+                status = max(status, USAGE)
+            except SturdisError as error:
+                return self._fail(error, results)
+            else:
+                status = max(status, done.status)
+                results.append({"loss": loss.short_id, **done.values})
+        self._finish(self._values(results))
+        return status
+
+    def _of_loss(self, loss: Loss) -> Done:
+        server = self._server
+        if server and {queue.db or 0 for queue in loss.queues} != {server.address.db}:
+            server = server.without_db()
+        with self._restoring():
+            request = by_loss.request_for(loss, self._request)
+            request = self._source.prepare(request, loss.point, server, self._output.warning)
+            return self._recover(request, server, loss)
+
+    def _recover(self, request: Request, server: Reached | None, loss: Loss | None = None) -> Done:
+        output, typed = self._output, self._typed
+        # The address covers all databases of a loss, so only other losses could be left out.
+        find_left_out = partial(left_out, self._backup, request, server, output.warning)
+        done, affected = queues.recover(
+            output, self._source, request, server, dry_run=typed.dry_run, yes=typed.yes,
+            find_left_out=queues.nothing_left_out if loss else find_left_out, loss=loss,
+        )  # fmt: skip
+        if not output.json:
+            output.text(done.text)
+        if server and not typed.dry_run:
+            self._touched.setdefault(server.name, (server, set()))[1].update(affected)
+        return done
+
+    @contextmanager
+    def _restoring(self) -> Iterator[None]:
+        try:
+            with self._backup.recording_damage():
+                yield
+        except KeyboardInterrupt:
+            if not self._typed.again:
+                self._output.aside("It is safe to run this again. No job is restored twice.")
+            raise
+
+    def _values(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
+        """Return the JSON of `--loss`. For one loss, it also has the fields of `--queue`."""
+        typed, server = self._typed, self._server
+        values = {"target": server and server.name, "dry_run": typed.dry_run, "store": typed.store}
+        totals = {
+            name: sum(number for result in results if isinstance(number := result.get(name), int))
+            for name in ("jobs", "unfinished_jobs", "schedulers")
+        }
+        single = results[0] if len(results) == 1 else {}
+        return {**values, **totals, **single, "losses": results}
+
+    def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
+        """End with an error, but still report the losses that were restored before it."""
+        if not results:
+            raise error
+        self._output.error(error, {"losses": results, **self._check()})
+        return error.exit_status
+
+    def _finish(self, values: dict[str, object]) -> None:
+        checked = self._check()
+        if self._output.json:
+            self._output.value(values | checked)
+
+    def _check(self) -> dict[str, object]:
+        """Report the parents and schedulers that can never run, and return the JSON fields."""
+        output, stuck, gaps = self._output, list[dict[str, object]](), list[str]()
+        for server, affected in self._touched.values():
+            checked = self._checked(server, affected)
+            stuck += map(loss_screen.stuck_values, checked.stuck)
+            gaps += checked.gaps
+            if checked.stuck and not output.json:
+                problems = blocked.described(checked.stuck, server.commands)
+                output.text("\n" + loss_screen.stuck_text(problems))
+        for gap in gaps:
+            output.warning("it is unknown whether all parents and schedulers can run", why=gap)
+        return {"stuck": stuck, "stuck_unknown": gaps}
+
+    def _checked(self, server: Reached, affected: "set[Queue]") -> blocked.Checked:
+        checked = None
+        try:
+            with spinner("Checking the restored queues"), server.link() as link:
+                checked = blocked.check(link, affected)
+                blocked.record(self._backup.store, link, checked)
+        except SturdisError as error:
+            if checked is None:
+                return blocked.Checked(gaps=[f"{error.what}: {error.why}"])
+            self._output.warning(
+                "cannot record the check of the queues, so `archive status` will not report it",
+                why=f"{error.what}: {error.why}",
+            )
+        return checked
+
+    def _nothing_lost(self, status: Status) -> str:
+        listing = Listing(status, self._typed.repeated())
+        uncertain = [*status.losses, *filter(None, [status.suspected])]
+        return screen.sections(
+            screen.headline("No losses to restore"),
+            listing.uncertain_text(uncertain),
+            listing.warnings(),
+        )
+
+    def _refuse_other_options(self) -> None:
+        typed = self._typed
+        for option, value in (("--again", typed.again), ("--server", typed.server)):
+            if value and (why := self._source.unused_options.get(option)):
+                do = f"remove {option}"
+                raise UsageError("usage", f"{option} would have no effect", why=why, do=do)
+        option = "--all-queues" if typed.all_queues else "--queue"
+        others = {
+            "--queue": typed.all_queues and typed.queue,
+            "a directory": typed.place is not None and not typed.is_server,
+            "--replace": typed.replace,
+        }
+        for other in (other for other, is_typed in others.items() if is_typed):
+            chosen = option if typed.all_queues else "--queue QUEUE"
+            raise UsageError(
+                "usage",
+                f"{option} cannot be combined with {other}",
+                why="this option restores lost jobs into a running server, while its workers keep "
+                "running",
+                do="pass the server with --into:\n"
+                f"  {sturdis()} restore STORE {chosen} --into redis://HOST:PORT",
+            )
+
+
+def _live_server(typed: Typed, *, is_needed: bool) -> Reached | None:
+    """Return the master that queues are restored into."""
+    try:
+        server = at_address(typed.target())
+    except TargetError as error:
+        if not is_needed and error.code == "target.none":
+            return None
+        raise
+    server.require_master("restore")
+    return server

@@ -1,0 +1,52 @@
+"""The parsed options of `sturdis restore`."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from sturdis.model.commands import option_words
+
+if TYPE_CHECKING:
+    from sturdis.model.target import TargetRequest
+
+
+@dataclass(frozen=True, kw_only=True)
+class Typed:
+    """The parsed options of `restore`."""
+
+    store: str
+    moment: str
+    place: str | None
+    """--into, or the target."""
+    is_server: bool
+    loss: Sequence[str]
+    queue: Sequence[str]
+    all_queues: bool
+    only: bool
+    replace: bool
+    include_removed: bool
+    new_ids: bool
+    rerun_active: bool
+    again: bool
+    release: int | None
+    pause: bool | None
+    server: str | None
+    dry_run: bool
+    yes: bool
+    target: Callable[[], "TargetRequest"]
+    """Returns the server that `place` names, or else the default one."""
+
+    def repeated(self) -> list[str]:
+        """Return the options that a suggested command for a loss repeats."""
+        flags = {
+            "--include-removed": self.include_removed,
+            "--new-ids": self.new_ids,
+            "--rerun-active": self.rerun_active,
+            "--again": self.again,
+            "--pause": self.pause,
+            "--no-pause": self.pause is False,
+            "--dry-run": self.dry_run,
+            "--yes": self.yes,
+        }
+        values = option_words({"--release": str(self.release or ""), "--server": self.server})
+        return [*values, *(flag for flag, is_typed in flags.items() if is_typed)]

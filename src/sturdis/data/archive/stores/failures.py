@@ -1,0 +1,143 @@
+"""Explains why a provider or a disk has refused a request, and what to do about it."""
+
+import errno
+import re
+from dataclasses import dataclass
+
+_ERROR = re.compile(r"<Code>(\w+)</Code>")
+_MESSAGE = re.compile(r"<Message>([^<]+)</Message>")
+_STATUS = re.compile(r"status code: (\d{3})")
+_URL = re.compile(
+    r"Error performing \w+ https?://(?:[^/@\s]*@)?(?P<host>[^/\s?]+)(?P<path>[^\s?]*)"
+)
+
+_METADATA_PATHS = (
+    "/latest/api/token",
+    "/latest/meta-data/",
+    "/metadata/identity/",
+    "/computeMetadata/",
+)
+"""Where the client asks for the machine's role, which it does only if it has no credentials."""
+
+_WRONG_KEY = (
+    "AuthenticationFailed", "InvalidAccessKeyId", "InvalidAuthenticationInfo", "InvalidSecurity",
+    "InvalidToken", "SignatureDoesNotMatch",
+)  # fmt: skip
+_EXPIRED = ("ExpiredToken", "TokenRefreshRequired")
+_DENIED = (
+    "AccessDenied", "AllAccessDisabled", "AuthorizationFailure", "AuthorizationPermissionMismatch",
+)  # fmt: skip
+_NO_BUCKET = ("NoSuchBucket", "ContainerNotFound", "InvalidBucketName")
+_FULL = ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded")
+
+_NETWORK = {
+    "dns error": "its host name cannot be resolved",
+    "ConnectionRefused": "connection refused",
+    "NetworkUnreachable": "the network is unreachable",
+    "HostUnreachable": "the host is unreachable",
+    "TimedOut": "the request timed out",
+}
+"""Words in the client's error, and what they mean."""
+
+
+@dataclass(frozen=True)
+class Provider:
+    """A provider's URL scheme, and the names of its settings for error messages."""
+
+    scheme: str
+    credentials: str
+    settings: str
+    right_to_delete: str
+    private_ca: str = "SSL_CERT_FILE"
+    endpoint: str = "the endpoint"
+    """Where the user sets the address of the service."""
+    bucket: str = "bucket"
+
+
+def error_code(message: str) -> str:
+    """Return the provider's code in an error; empty if it has none."""
+    match = _ERROR.search(message)
+    return match[1] if match else ""
+
+
+def http_status(message: str) -> str:
+    """Return the HTTP status of an error; empty if no reply came."""
+    match = _STATUS.search(message)
+    return match[1] if match else ""
+
+
+def summary(message: str) -> str:
+    """Return the server's own error, or the client's without its debug output."""
+    code, text = error_code(message), _MESSAGE.search(message)
+    if not code:
+        return message.partition("\n\nDebug source:")[0].strip()[:500]
+    return f"{code}: {text[1].splitlines()[0]}" if text else code
+
+
+def of_refusal(message: str, provider: Provider) -> tuple[str, str]:
+    """Return the reason and the fix for the HTTP status 401 or 403."""
+    code, status = error_code(message), http_status(message)
+    detail = f" ({summary(message)})" if code else f" (HTTP {status})" if status else ""
+    if code in _WRONG_KEY:
+        return f"the credentials are not valid{detail}", f"check {provider.credentials}"
+    if code in _EXPIRED:
+        return f"the credentials have expired{detail}", "log in again, or renew the session token"
+    if code == "RequestTimeTooSkewed":
+        return f"this machine's clock is wrong{detail}", "correct the clock, then try again"
+    why = "access is denied" if code in _DENIED else "the credentials are refused"
+    do = f"check {provider.credentials}, and that they have read, write and list permissions"
+    return why + detail, do
+
+
+def of_request(message: str, provider: Provider, bucket: str) -> tuple[str, str]:
+    """Return the reason and the fix for any failed request. The fix is empty if it is unknown."""
+    code, status, url = error_code(message), http_status(message), _URL.search(message)
+    if url and url["path"].startswith(_METADATA_PATHS):
+        why = "no credentials were found, and this machine's metadata service did not provide any"
+        return why, f"provide credentials through {provider.credentials}"
+    if code in _NO_BUCKET:
+        why = f"the {provider.bucket} {bucket} does not exist ({summary(message)})"
+        return why, f"check its name and {provider.endpoint}, or create the {provider.bucket}"
+    if status in ("401", "403") or code in (*_WRONG_KEY, *_EXPIRED):
+        return of_refusal(message, provider)
+    if code in _FULL or status == "507":
+        why = f"the {provider.bucket} is full ({summary(message)})"
+        return why, "raise its quota, or delete old restore points with `archive prune`"
+    if status in ("429", "500", "502", "503", "504"):
+        detail = summary(message) if code else f"HTTP {status}"
+        return f"the storage service is failing or overloaded ({detail})", "try again later"
+    if status or code:
+        return summary(message), ""
+    return _of_connection(message, provider, url["host"] if url else "the storage service")
+
+
+def _of_connection(message: str, provider: Provider, host: str) -> tuple[str, str]:
+    if "InvalidCertificate" in message:
+        variable = provider.private_ca
+        do = f"check the endpoint's host name. For a private CA, set {variable} to its PEM file"
+        return "the endpoint's TLS certificate is not trusted", do
+    if "InvalidContentType" in message:
+        why = f"the TLS handshake with {host} failed, because it does not use TLS"
+        return why, f"check the scheme (http or https) and the port of {provider.endpoint}"
+    do = f"check {provider.endpoint}, your network and any proxy, then try again"
+    for words, cause in _NETWORK.items():
+        if words in message:
+            return f"cannot reach {host}: {cause}", do
+    return summary(message), ""
+
+
+def of_disk(error: OSError, root: str) -> tuple[str, str]:
+    """Return the reason and the fix for an error in a directory."""
+    detail = f"{error.strerror}: {error.filename or root}"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        do = "free some disk space, or delete old restore points with `archive prune`"
+        return f"the disk is full ({detail})", do
+    if error.errno == errno.EROFS:
+        do = "mount it with write access, or use another backup location"
+        return f"the file system is read-only ({detail})", do
+    if error.errno in (errno.EACCES, errno.EPERM):
+        do = f"give this user access to {root}, or run the command as the directory's owner"
+        return f"this user may not read or write the directory ({detail})", do
+    if error.errno in (errno.ENOTDIR, errno.EEXIST):
+        return f"a file is in the place of a directory ({detail})", "pass the path of a directory"
+    return detail, ""
