@@ -2,6 +2,7 @@
 
 Prints every figure with its limit and exits 1 when one is not kept. Pairs are interleaved, so that
 a machine that slows down slows both. `make bench ARGS=startup` runs one of them.
+Only `live` takes options: `make bench ARGS="live --help"`.
 """
 
 import os
@@ -12,9 +13,11 @@ from bench import (
     aof_scan,
     archive,
     archive_cost,
+    auto_restore,
     check,
     encryption,
     journal,
+    live,
     logs,
     look,
     pod_restart,
@@ -37,6 +40,8 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
     "render": render.run,
     "pod_restart": pod_restart.run,
     "archive": lambda: all([archive_cost.run(), journal.run(), archive.run()]),
+    "auto-restore": auto_restore.run,
+    "live": live.run,
     "encryption": encryption.run,
     "queues": queues.run,
     "check": check.run,
@@ -51,6 +56,8 @@ PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
 def main(names: list[str]) -> int:
     """Run the benches named, or all; 1 when a limit is not kept."""
     os.environ.pop("STURDIS_TARGET", None)
+    if names[:1] == ["live"] and any(name.startswith("-") for name in names):
+        return 0 if live.run(*names[1:]) else 1
     known = {**BENCHES, **PARTS}
     kept = [known[name]() for name in names or BENCHES]
     return 0 if all(kept) else 1

@@ -1,0 +1,77 @@
+"""Runs application.mjs, and reads its queues from the server."""
+
+import json
+import select
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests import tiers
+from tests.data.restore.live.ledger import Stored
+from tests.support.servers import PATIENCE
+
+QUEUES = ("emails", "invoices", "albums", "photos", "syncs")
+
+SURVEY = """
+local found = {}
+local lists = {wait = true, paused = true, active = true}
+local states = {"wait", "paused", "active", "delayed", "prioritized", "waiting-children", "failed"}
+for _, queue in ipairs(ARGV) do
+  local base = "bull:" .. queue .. ":"
+  for _, state in ipairs(states) do
+    for _, id in ipairs(redis.call(lists[state] and "LRANGE" or "ZRANGE", base .. state, 0, -1)) do
+      table.insert(found, {queue, id, state, redis.call("HGET", base .. id, "data") or "{}"})
+    end
+  end
+end
+return found
+"""
+"""A script, so that a job which moves is seen exactly once."""
+
+
+class Application:
+    def __init__(self, process, ledger):
+        self._process = process
+        self._ledger = ledger
+
+    def call(self, action, *arguments):
+        """Run an action of application.mjs, and return its result."""
+        print(json.dumps([action, *arguments]), file=self._process.stdin, flush=True)
+        assert select.select([self._process.stdout], [], [], PATIENCE)[0], f"{action} hangs"
+        answer = self._process.stdout.readline()
+        assert answer, "the application has exited; see application.log"
+        return json.loads(answer)
+
+    def events(self):
+        """Return the ledger, without a last line that is still being written."""
+        return [json.loads(line) for line in self._ledger.read_text().split("\n")[:-1]]
+
+
+@contextmanager
+def running(port, seed, directory):
+    ledger = directory / "ledger.jsonl"
+    script = Path(__file__).with_suffix(".mjs")
+    command = [tiers.program("node"), script, str(port), str(seed), ledger]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with (
+        (directory / "application.log").open("w") as log,
+        subprocess.Popen(command, stderr=log, **pipes) as process,
+    ):
+        try:
+            yield Application(process, ledger)
+        finally:
+            process.kill()
+
+
+def survey(server):
+    """Return the jobs on the server that have not completed."""
+    jobs = []
+    for row in server.call("EVAL", SURVEY, 0, *QUEUES):
+        queue, job_id, state, data = (field.decode() for field in row)
+        scheduler = job_id.split(":")[1] if job_id.startswith("repeat:") else ""
+        jobs.append(Stored(queue, job_id, state, json.loads(data).get("uid", ""), scheduler))
+    return jobs
+
+
+def paused_queues(server):
+    return [queue for queue in QUEUES if server.call("HEXISTS", f"bull:{queue}:meta", "paused")]

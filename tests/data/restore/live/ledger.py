@@ -1,0 +1,250 @@
+"""Accounts for every job of a live trial. Pure: all times are epoch milliseconds from the input."""
+
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+SCHEDULERS = ("heartbeat", "billing")
+
+UNSTORED_MS = 2_000
+"""The manual promises one second. The other second is for the application's own delays."""
+
+PARTIAL_LOSSES = ("obliterate", "drain", "eviction")
+"""They can delete a child or its result, and leave the parent."""
+
+CRASHES = ("restart", "rollback")
+
+# What the manual excuses.
+RECENT_LOST = "lost, added just before the loss"
+RECENT_REPEATED = "ran twice, ran just before the loss"
+ACTIVE_FAILED = "was active, came back as failed"
+ACTIVE_REPEATED = "was active, ran again"
+ROLLED_BACK = "ran twice, brought back by the rollback"
+RELEASED_PARENT = "parent released by the loss"
+EVICTED_HELD_JOB = "held job evicted without its active job"
+EVICTED_RESULTS = "results evicted without their parent"
+OBLITERATE_PAUSED = "queue paused by the obliterate"
+
+
+class Stored(NamedTuple):
+    """A job on the server."""
+
+    queue: str
+    id: str
+    state: str
+    uid: str = ""
+    scheduler: str = ""
+
+    @property
+    def is_runnable(self):
+        return self.state not in ("failed", "waiting-children")
+
+
+@dataclass
+class Facts:
+    """What the trial did and saw, apart from the application's ledger."""
+
+    mode: str
+    loss: str
+    auto: bool = False
+    stored_until: int = 0
+    """What `archive status` last reported before the loss."""
+    loss_began: int = 0
+    loss_ended: int = 0
+    snapshot: tuple[int, int] | None = None
+    """When the snapshot of a rollback was begun and finished."""
+    evicted: list[str] = field(default_factory=list)
+    restore_began: int = 0
+    restore_ended: int = 0
+    restored_jobs: int = 0
+    before_restore: list[Stored] = field(default_factory=list)
+    retried: list[str] = field(default_factory=list)
+    """The failed children that the restore said to retry."""
+    paused: list[str] = field(default_factory=list)
+    """The queues that were still paused after all that the restore said to do."""
+    remaining: list[Stored] = field(default_factory=list)
+    """The jobs at the end, after the workers have stopped."""
+    alerts: dict[str, bool] = field(default_factory=dict)
+    """Whether `archive status` alerted "before" the loss, "after" it, and at the "end"."""
+    failures: list[str] = field(default_factory=list)
+    """Commands that failed, and steps that did not finish."""
+
+    @property
+    def unstored_since(self):
+        """On a busy machine the backup can lag by more, and `archive status` then says so."""
+        return min(self.stored_until, self.loss_began - UNSTORED_MS)
+
+    def is_recent(self, began, ended):
+        """Return whether a period overlaps the time that the backup may have missed."""
+        return self.loss != "none" and ended >= self.unstored_since and began <= self.loss_ended
+
+
+@dataclass
+class Run:
+    queue: str
+    id: str
+    fetched: int
+    started: int
+    finished: int | None = None
+    """When the handler succeeded."""
+    confirmed: float = math.inf
+    """When the server confirmed the result, be it success or failure."""
+    missing: list[str] = field(default_factory=list)
+    """The children whose results it did not get."""
+
+    @property
+    def key(self):
+        return f"bull:{self.queue}:{self.id}"
+
+
+@dataclass
+class Job:
+    uid: str
+    sent: int = 0
+    added: int | None = None
+    is_dropped: bool = False
+    held_by: tuple[str, str] | None = None
+    """For `keepLastIfActive`: the deduplication ID, and the key of the active job."""
+    runs: dict[int, Run] = field(default_factory=dict)
+
+    @property
+    def successes(self):
+        return [run for run in self.runs.values() if run.finished]
+
+
+@dataclass
+class Verdict:
+    """The jobs, schedulers or queues for each fault, and for each documented exception."""
+
+    jobs: int = 0
+    faults: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+    excused: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
+
+    def enter(self, name, fault, excuse=None):
+        (self.excused[excuse] if excuse else self.faults[fault]).append(name)
+
+
+def judge(events, facts):
+    """Return the verdict on the events of application.mjs."""
+    jobs = _jobs(events)
+    verdict = Verdict(jobs=sum(job.added is not None for job in jobs))
+    stalls = [event for event in events if event["event"] == "stalled"]
+    for job in jobs:
+        _judge_job(job, facts, stalls, verdict)
+
+    for name in SCHEDULERS:
+        upcoming = sum(job.scheduler == name and job.is_runnable for job in facts.remaining)
+        if upcoming != 1:
+            verdict.enter(name, "scheduler doubled" if upcoming else "scheduler dead")
+    may_stay_paused = (facts.mode, facts.loss) == ("exports", "obliterate")
+    for queue in facts.paused:
+        verdict.enter(queue, "queue left paused", may_stay_paused and OBLITERATE_PAUSED)
+    for moment, has_alerted in facts.alerts.items():
+        if has_alerted != (moment == "after" and facts.loss != "none"):
+            fault = "alert remains" if moment == "end" else "false alert"
+            verdict.enter(moment, fault if has_alerted else "no alert")
+    for failure in facts.failures:
+        verdict.enter(failure, "step failed")
+    return verdict
+
+
+def _jobs(events):
+    jobs = {}
+    for event in events:
+        if "uid" not in event:
+            continue
+        job, time = jobs.setdefault(event["uid"], Job(event["uid"])), event["time"]
+        match event["event"]:
+            case "added":
+                job.sent, job.added = event["sent"], time
+            case "deduplicated":
+                job.sent, job.is_dropped = event["sent"], True
+            case "started":
+                run = Run(event["queue"], event["id"], event["fetched"], time)
+                if (uid := event.get("followUp")) and not job.runs:
+                    jobs[uid] = Job(uid, held_by=(job.uid, run.key))
+                job.runs[event["run"]] = run
+            case "finished":
+                job.runs[event["run"]].finished = time
+                job.runs[event["run"]].missing = event["missing"]
+            case "confirmed":
+                job.runs[event["run"]].confirmed = time
+    return [*jobs.values()]
+
+
+def _judge_job(job, facts, stalls, verdict):
+    states = [stored.state for stored in facts.remaining if stored.uid == job.uid]
+    successes = job.successes
+    if "waiting-children" in states:
+        verdict.enter(job.uid, "parent hangs")
+    elif "failed" in states:
+        fault = "ran, but is in failed" if successes else "never ran, is in failed"
+        verdict.enter(job.uid, fault, _may_be_failed(job, facts) and ACTIVE_FAILED)
+    elif states:
+        verdict.enter(job.uid, f"stuck in {states[0]}")
+    elif job.added and not successes:
+        verdict.enter(job.uid, "never ran", _excuse_for_loss(job, facts))
+
+    for earlier in successes[:-1]:
+        verdict.enter(job.uid, "ran twice", _excuse_for_repeat(job, earlier, facts, stalls))
+    # If a parent ran twice, one run with all results is enough: the repeat is judged above.
+    if successes and all(run.missing for run in successes):
+        excuse = _excuse_for_missing_results(job, successes[0], facts)
+        verdict.enter(job.uid, "parent ran without all results", excuse)
+    if job.is_dropped and successes and not facts.is_recent(job.sent, job.sent):
+        verdict.enter(job.uid, "ran although deduplicated")
+
+
+def _excuse_for_loss(job, facts):
+    if job.held_by:
+        name, active_key = job.held_by
+        if f"bull:syncs:dn:{name}" in facts.evicted and active_key not in facts.evicted:
+            return EVICTED_HELD_JOB
+    return RECENT_LOST if facts.is_recent(job.sent, job.added) else None
+
+
+def _may_be_failed(job, facts):
+    """Return whether the backup may have last seen a job as active."""
+    if facts.auto:
+        return False
+    return any(facts.is_recent(run.fetched, run.confirmed) for run in job.runs.values())
+
+
+def _excuse_for_repeat(job, run, facts, stalls):
+    """Return why a job may run again after this successful run; None if it must not."""
+    if facts.snapshot and job.sent <= facts.snapshot[1] and run.confirmed >= facts.snapshot[0]:
+        return ROLLED_BACK
+    was_active = run.fetched <= facts.loss_ended and run.confirmed >= facts.loss_began
+    if was_active and (facts.auto or job.uid in facts.retried):
+        return ACTIVE_REPEATED
+    # BullMQ itself repeats a job whose lock was deleted or has expired.
+    has_stalled = any((stall["queue"], stall["id"]) == (run.queue, run.id) for stall in stalls)
+    if has_stalled and run.confirmed == math.inf:
+        return ACTIVE_REPEATED
+
+    # Replication misses nothing, unless the server dies.
+    can_miss_runs = facts.mode == "exports" or facts.loss in CRASHES
+    moves = (run.fetched, run.confirmed)
+    if can_miss_runs and any(facts.is_recent(time, time) for time in moves):
+        return RECENT_REPEATED
+    if job.uid in facts.retried and facts.is_recent(run.fetched, run.confirmed):
+        return RECENT_REPEATED
+    # ioredis sends a command again if the server stopped before it replied.
+    was_resent = job.added and job.sent <= facts.loss_ended and job.added >= facts.loss_began
+    return RECENT_REPEATED if was_resent and facts.loss in ("none", *CRASHES) else None
+
+
+def _excuse_for_missing_results(parent, run, facts):
+    if _was_released(parent, run, facts):
+        return RELEASED_PARENT
+    only_results = f"{run.key}:processed" in facts.evicted and run.key not in facts.evicted
+    return EVICTED_RESULTS if only_results and facts.mode == "exports" else None
+
+
+def _was_released(parent, run, facts):
+    """Return whether a parent survived the loss, and ran before the restore could prevent it."""
+    if facts.loss not in PARTIAL_LOSSES or run.started < facts.loss_began:
+        return False
+    has_survived = any(stored.uid == parent.uid for stored in facts.before_restore)
+    return run.fetched <= (facts.restore_ended if has_survived else facts.restore_began)

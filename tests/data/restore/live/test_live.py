@@ -1,0 +1,23 @@
+"""A few live trials. `make bench ARGS=live` runs all combinations."""
+
+import pytest
+
+from tests.data.restore.live import trial
+from tests.data.restore.live.trial import Scenario
+
+pytestmark = [pytest.mark.slow, pytest.mark.tier("node")]
+
+SCENARIOS = (
+    Scenario("stream", "eviction"),
+    Scenario("exports", "drain"),
+    Scenario("exports", "restart", auto=True),
+    Scenario("stream", "unseen-flush"),
+)
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
+def test_every_job_is_accounted_for_while_the_application_runs(scenario, tmp_path):
+    facts, verdict = trial.run(scenario, 1, tmp_path)
+
+    assert not verdict.faults, f"see transcript.log and ledger.jsonl in {tmp_path}"
+    assert facts.restored_jobs
