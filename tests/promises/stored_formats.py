@@ -42,6 +42,11 @@ FORMATS = {
     "backup-proof": Format(
         "data.archive.segments", "data.archive.layout:Proof", "data.archive.layout:VERSION"
     ),
+    "backup-restores": Format(
+        "data.archive.restores model.auto_restore",
+        {"auto": "model.auto_restore:AutoRestore", "blocked": "data.archive.restores:_Blocked"},
+        FIRST,
+    ),
     # Backups in replication mode
     "backup-stream": Format(
         "data.archive.layout data.archive.stream.loss.shrinkage data.archive.stream.writer.merging"

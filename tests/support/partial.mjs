@@ -14,9 +14,13 @@ async function add() {
     await queues.orders.add('job', { tag: `plain-${number}` }, { removeOnComplete: number % 2 === 0 });
     await queues.orders.add('job', { tag: `own-${number}` }, { jobId: `own-${number}` });
     const children = [0, 1].map((part) => ({
-      name: 'job', queueName: 'parts', data: { tag: `part-${number}-${part}` }, opts: { removeOnComplete: true },
+      name: 'job',
+      queueName: 'parts',
+      data: { tag: `part-${number}-${part}` },
+      opts: { jobId: `part-${number}-${part}`, removeOnComplete: true },
     }));
-    await flows.add({ name: 'job', queueName: 'reports', data: { tag: `report-${number}` }, children });
+    const tag = `report-${number}`;
+    await flows.add({ name: 'job', queueName: 'reports', data: { tag }, opts: { jobId: tag }, children });
   }
   for (const [name, removeOnComplete] of [['kept', false], ['removed', true]]) {
     await queues.orders.upsertJobScheduler(name, { every: 3600000 }, { data: { tag: 'tick' }, opts: { removeOnComplete } });

@@ -62,6 +62,12 @@ def await_loss(site):
     wait_until(site.losses, "the loss is listed")
 
 
+def requeue_stalled(site):
+    """Stands in for the stalled check. A worker drops a scheduler's job if the template is gone."""
+    while job := site.server.call("RPOPLPUSH", "bull:orders:active", "bull:orders:wait"):
+        site.server.call("DEL", b"bull:orders:%b:lock" % job)
+
+
 def has_next_job(site, scheduler):
     due = int(float(site.server.call("ZSCORE", "bull:orders:repeat", scheduler)))
     job = f"repeat:{scheduler}:{due}"
@@ -83,8 +89,10 @@ def test_every_job_runs_once_after_an_eviction(site, seed):
         offered = sturdis("restore", site.address, "--into", site.url, "--dry-run", "--json")
         assert sum(loss["certain"] for loss in json.loads(offered.stdout)["losses"]) == 1
         restore(site)
+        requeue_stalled(site)
         runs += app(site, "work")
-        wait_until(lambda: not site.status()["problems"], "the status passes")
+        site.catch_up()
+        assert not site.status()["problems"]
 
     tags = Counter(run["tag"] for run in runs if run["tag"] != "tick")
     assert tags == dict.fromkeys(ALL_JOBS, 1), evicted
@@ -110,7 +118,8 @@ def test_status_fails_while_a_restored_parent_can_never_run(site):
         wait_until(lambda: len(site.status()["problems"]) == 1, "only the parent is a problem")
         assert parents[0].decode() in site.status()["problems"][0]
 
-        site.server.call("ZREM", "bull:reports:waiting-children", parents[0])
+        release = ("ZREM", "bull:reports:waiting-children", parents[0])
+        site.server.call_all([release, ("LPUSH", "bull:reports:wait", parents[0])])
         assert not site.status()["problems"]
 
 

@@ -216,7 +216,8 @@ end
 
 -- Writes the keys of a job, and returns whether it is a parent that has nothing left to wait for.
 local function write_keys(job, keys)
-  local hash, outcomes = base .. job.id, nil
+  local hash = base .. job.id
+  local outcomes = not job.is_new and {}  -- such a parent may have no child left to wait for
   for _, key in ipairs(keys) do  -- remnants of the job would double its log
     if job.is_new and key.name ~= "" and parts[key.name] then write("DEL", hash .. key.name) end
   end

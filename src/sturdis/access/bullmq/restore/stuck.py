@@ -31,7 +31,7 @@ KINDS = (CHILDLESS, SPENT)
 def knows_children(parent: JobLine) -> bool:
     """Return whether a saved job was a waiting parent, or has just been released from that."""
     if parent.state == "waiting-children":
-        return bool(parent.dependencies)
+        return bool(parent.dependencies or parent.processed)
     return parent.state == "waiting" and bool(parent.processed)
 
 

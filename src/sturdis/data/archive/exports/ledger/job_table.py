@@ -520,6 +520,9 @@ class JobTable:
         for child in children:
             if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
                 continue
+            # A parent whose set of children was evicted lists none of them.
+            if entry.has_evictions and not (child.is_awaited or child.outcomes):
+                continue
             fields |= child.parent_fields
             for listed in (awaited, *ended.values()):
                 listed.pop(child.key, None)

@@ -9,6 +9,7 @@ from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis.client import Link, ask
 from sturdis.data.archive.exports.ledger.job_table import OVER, JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.losses import scheduler_of
 from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.layout import next_job_ids
 from sturdis.model.bullmq.queues import Queue
@@ -86,3 +87,4 @@ def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue
             due = int(float(scheduler.next))
             for job in next_job_ids(to_bytes(scheduler.id), due):
                 table.update(entry, changes, f"id = ? AND {_IS_SAVED}", b"%d" % due, job)
+                entry.present_schedulers.discard(scheduler_of(job))

@@ -79,7 +79,9 @@ class QueueEntry:
         if block.settings is not None and not (had_accident and self.settings):
             if not self.settings:  # later, events tell it sooner
                 self.is_paused = "paused" in block.settings
-            self.settings = block.settings
+            # After an eviction, BullMQ creates the hash anew with a single field.
+            was_evicted = "version" in self.settings and "version" not in block.settings
+            self.settings = {**self.settings, **block.settings} if was_evicted else block.settings
         self.held |= block.held
         if self.evicted_after is None:
             self.evicted_after = block.evicted_after

@@ -113,6 +113,8 @@ def conclude(
 
     # Store one accident for each kind: real losses first, in the order in which they were noticed.
     by_kind = _missing_by_kind(table, by_queue)
+    if "eviction" in by_kind and any(seen.reset == "obliterate" for seen in by_queue.values()):
+        by_kind = _missing_by_kind(table, _as_evicted(by_queue))
     accidents = []
     losses = []
     noticed = {
@@ -137,6 +139,14 @@ def conclude(
     return Findings(accidents, losses, [*_missed(table, later)], adopted, hit)
 
 
+def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
+    """Blame an eviction for the queues that look obliterated, as they do without their events."""
+    return {
+        name: seen._replace(reset="eviction") if seen.reset == "obliterate" else seen
+        for name, seen in by_queue.items()
+    }
+
+
 def _came_back(table: JobTable, kind: Kind) -> CameBack:
     """Return what the server had after this kind of accident, if it was a restart or failover."""
     if kind == "restart":
@@ -157,10 +167,6 @@ def _missing_by_kind(
     for name, entry in table.entries.items():  # queues without jobs lose their settings
         if entry.was_reset and by_queue[name].reset in by_kind:
             by_kind[by_queue[name].reset].setdefault(name, MissingJobs())
-    # A queue whose events were evicted looks as if it had been obliterated.
-    if "eviction" in by_kind:
-        for name, group in by_kind.pop("obliterate", {}).items():
-            by_kind["eviction"].setdefault(name, MissingJobs()).merge(group)
     return by_kind
 
 
