@@ -22,7 +22,7 @@ ACTIVE_FAILED = "was active, came back as failed"
 ACTIVE_REPEATED = "was active, ran again"
 ROLLED_BACK = "ran twice, brought back by the rollback"
 RELEASED_PARENT = "parent released by the loss"
-EVICTED_HELD_JOB = "held job evicted without its active job"
+EVICTED_HELD_JOB = "held job or its deduplication key evicted"
 EVICTED_RESULTS = "results evicted without their parent"
 OBLITERATE_PAUSED = "queue paused by the obliterate"
 
@@ -104,8 +104,8 @@ class Job:
     sent: int = 0
     added: int | None = None
     is_dropped: bool = False
-    held_by: tuple[str, str] | None = None
-    """For `keepLastIfActive`: the deduplication ID, and the key of the active job."""
+    held_by: str = ""
+    """For `keepLastIfActive`: the deduplication ID."""
     runs: dict[int, Run] = field(default_factory=dict)
 
     @property
@@ -163,7 +163,7 @@ def _jobs(events):
             case "started":
                 run = Run(event["queue"], event["id"], event["fetched"], time)
                 if (uid := event.get("followUp")) and not job.runs:
-                    jobs[uid] = Job(uid, held_by=(job.uid, run.key))
+                    jobs[uid] = Job(uid, held_by=job.uid)
                 job.runs[event["run"]] = run
             case "finished":
                 job.runs[event["run"]].finished = time
@@ -197,10 +197,8 @@ def _judge_job(job, facts, stalls, verdict):
 
 
 def _excuse_for_loss(job, facts):
-    if job.held_by:
-        name, active_key = job.held_by
-        if f"bull:syncs:dn:{name}" in facts.evicted and active_key not in facts.evicted:
-            return EVICTED_HELD_JOB
+    if any(f"bull:syncs:{kind}:{job.held_by}" in facts.evicted for kind in ("dn", "de")):
+        return EVICTED_HELD_JOB
     return RECENT_LOST if facts.is_recent(job.sent, job.added) else None
 
 

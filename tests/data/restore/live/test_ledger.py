@@ -88,12 +88,12 @@ def test_a_parent_must_run_with_all_results_unless_the_loss_released_it():
     assert judged(added(RECENT), remaining=left_in("waiting-children")) == (["parent hangs"], [])
 
 
-def test_a_held_job_may_be_lost_only_if_it_was_evicted_alone():
+def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
     started, *ended = ran(EARLY)
     events = [started | {"followUp": "b"}, *ended, added(EARLY)[0] | {"uid": "b"}]
     held = "bull:syncs:dn:a"
     assert judged(events, evicted=[held]) == ([], [ledger.EVICTED_HELD_JOB])
-    assert judged(events, evicted=[held, "bull:q:1"]) == (["never ran"], [])
+    assert judged(events, evicted=["bull:q:1"]) == (["never ran"], [])
     assert judged(events) == (["never ran"], [])
 
 

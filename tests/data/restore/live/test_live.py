@@ -1,4 +1,7 @@
-"""A few live trials. `make bench ARGS=live` runs all combinations."""
+"""A few live trials. `make bench ARGS=live` runs all combinations.
+
+No seed fixes which keys Redis evicts, so evictions are tested in queues/test_partial.py instead.
+"""
 
 import pytest
 
@@ -8,7 +11,7 @@ from tests.data.restore.live.trial import Scenario
 pytestmark = [pytest.mark.slow, pytest.mark.tier("node")]
 
 SCENARIOS = (
-    Scenario("stream", "eviction"),
+    Scenario("stream", "obliterate"),
     Scenario("exports", "drain"),
     Scenario("exports", "restart", auto=True),
     Scenario("stream", "unseen-flush"),

@@ -78,13 +78,17 @@ def see_childless_parents(table: JobTable, entry: QueueEntry, link: Link, queue:
 
 
 def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
-    """Mark the next jobs of evicted schedulers as missing, since they add no successor."""
+    """Mark the next jobs of schedulers that an eviction has stopped as missing."""
     lines = table.other_lines(entry, is_removal=False)
     schedulers = [line for line in lines if isinstance(line, SchedulerLine)]
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
     for scheduler, live in zip(schedulers, stuck.due_times(link, queue, schedulers), strict=True):
-        if live is None:
-            due = int(float(scheduler.next))
-            for job in next_job_ids(to_bytes(scheduler.id), due):
-                table.update(entry, changes, f"id = ? AND {_IS_SAVED}", b"%d" % due, job)
+        due = int(float(scheduler.next))
+        # A scheduler that still points to a job which has run was given only its stub.
+        is_stopped = "1" if live is None else "presence = 'traceless'"
+        for job in next_job_ids(to_bytes(scheduler.id), due) if live in (None, due) else ():
+            table.update(
+                entry, changes, f"id = ? AND {is_stopped} AND {_IS_SAVED}", b"%d" % due, job
+            )
+            if live is None:
                 entry.present_schedulers.discard(scheduler_of(job))

@@ -98,6 +98,9 @@ def conclude(
     for name, entry in table.changed.items():
         entry.has_evictions = evictions > 0
         with server.select(name) as (link, queue):
+            # An export does not find a queue whose `id` and `meta` were evicted.
+            if evictions and name not in later.queues:
+                evidence.see_server(table, entry, link, queue)
             evidence.see_marks(table, entry, link, queue)
         now = later.queues.get(name)
         evidence.note_counters(
@@ -187,23 +190,19 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
             traceless[name] = partial.see_stubs(table, entry, link, queue)
             unexplained -= partial.count_missing(table, entry)
             unexplained -= partial.see_childless_parents(table, entry, link, queue)
-    took_jobs = unexplained < evictions
+    # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
+    may_evict_jobs = unexplained > 0 and any(
+        map(live.may_evict_jobs, live.infos(server.masters, "memory"))
+    )
+    doubted = "state = 'waiting', presence = 'traceless'"
     for name, entry in table.changed.items():
+        for serial in traceless[name] if may_evict_jobs else ():
+            table.update(entry, doubted, "serial = ? AND state != 'active'", serial)
         # If both of its keys are evicted, a scheduler looks as if the application had removed it.
-        if took_jobs:
+        if unexplained < evictions:
             entry.unscheduled.clear()
         with server.select(name) as (link, queue):
             partial.see_stopped_schedulers(table, entry, link, queue)
-
-    # Jobs that left no hash are suspect only if the known missing jobs do not cover all evictions.
-    if unexplained <= 0:
-        return
-    if not any(map(live.may_evict_jobs, live.infos(server.masters, "memory"))):
-        return
-    doubted = "state = 'waiting', presence = 'traceless'"
-    for name, serials in traceless.items():
-        for serial in serials:
-            table.update(table.entries[name], doubted, "serial = ? AND state != 'active'", serial)
 
 
 def _server_evidence(
@@ -313,6 +312,8 @@ def _lines(
         yield from table.other_lines(table.entries[name], is_removal=is_removal)
         now = later.queues.get(name)
         progress, master = (now.progress, now.master) if now else (Progress(), "")
+        if now is None and table.entries[name].has_evictions:
+            progress = Progress(last_event=table.entries[name].cursor)
         place = (name.prefix, name.name, name.db or 0, master)
         states.append(QueueState(*place, dict(counts[name]), progress, progress))
 
