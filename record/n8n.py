@@ -210,7 +210,7 @@ def flush_and_undo(n8n: N8n) -> None:
             n8n.server.call_all([("FLUSHALL",), ("WAIT", 1, 0)])
             sturdis("doctor", n8n.target)
             losses = sturdis("restore", store, "--into", n8n.target, "--yes")
-            say(type_line(losses.splitlines()[-1]))
+            say(type_line(next(line for line in losses.splitlines() if " --loss " in line).strip()))
             with n8n.process("worker.log", "worker"):
                 n8n.report_outcomes(JOBS)
                 sturdis("doctor", n8n.target, "--archive", store)

@@ -127,7 +127,7 @@ def test_screens_match_their_snapshots(tmp_path):
     if os.environ.get("UPDATE_SCREENS"):
         for name, text in shown.items():
             (SNAPSHOTS / name).write_text(text)
-    assert sorted(path.name for path in SNAPSHOTS.iterdir()) == sorted(shown)
+    assert sorted(path.name for path in SNAPSHOTS.glob("*.txt")) == sorted(shown)
     for name, text in shown.items():
         assert comparable(text) == comparable((SNAPSHOTS / name).read_text()), name
 

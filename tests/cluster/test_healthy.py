@@ -67,4 +67,6 @@ def test_apply_proves_a_new_archive_once(cluster, bucket, namespace, tmp_path):
     status = applying.sturdis(
         "archive", "status", "--context", cluster.context, "--spec", str(file)
     )
-    assert " ago" in status.stdout.partition("proven ")[2].splitlines()[0], status.stdout
+    assert " ago" in status.stdout.partition("Restore test  passed ")[2].splitlines()[0], (
+        status.stdout
+    )

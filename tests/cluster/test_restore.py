@@ -26,6 +26,7 @@ from tests.cluster.archiving import (
 )
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import wait_until
+from tests.support.terminals import COLOR
 from tests.tiers import ROOT
 
 pytestmark = [pytest.mark.tier("s3"), pytest.mark.xdist_group("archive")]
@@ -85,10 +86,10 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         await_archiver(deployed)
         write(deployed, *add_jobs("mails", 1, 2, 3), *add_jobs("other", 1))
         write(deployed, *obliterate("mails", 1, 2, 3), *add_jobs("other", 2))
-        assert "since an obliterate" in sturdis(*status, timeout=300).stdout
+        assert "  obliterate  " in sturdis(*status, timeout=300).stdout
         assert "obliterate" in piped(log)
         piped([*one_queue, "--yes"])
-        assert "stored" in piped(status)
+        assert "Last write" in piped(status)
         assert waiting(deployed) == [3, 2]
 
         write(deployed)
@@ -99,7 +100,7 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         assert f"({now:%Y-%m-%d %H:%M:%S} IST)" in shown
 
         write(deployed, ("FLUSHALL",), *add_jobs("other", 9))
-        assert "mails: 3 waiting" in piped(plan)
+        assert re.search(r"WAITING\n(.*\n)*bull:mails +3\n", piped(plan))
         assert waiting(deployed) == [0, 1]
         shown = typed(whole, b"y\r")
         assert waiting(deployed) == [3, 2]
@@ -107,11 +108,11 @@ def test_the_runbook_restores_a_queue_and_the_server_and_undoes_that(cluster, bu
         piped(resume)
         assert call(deployed, ("HEXISTS", "bull:mails:meta", "paused")) == 0
 
-        undo = re.findall(r"undo +sturdis (restore .*)", shown)[-1]
+        undo = re.findall(r"To undo this, run:\s+sturdis (restore .*)", COLOR.sub("", shown))[-1]
         piped([*shlex.split(undo), "--yes"])
         assert waiting(deployed) == [0, 1]
         assert "db15" not in text(call(deployed, ("INFO", "keyspace")))
-        assert "proven" in piped(["archive", "prove", *status[2:]])
+        assert "Restore test passed" in piped(["archive", "prove", *status[2:]])
         assert not json.loads(piped(["archive", "missing", "--json", *status[2:]]))
         tasks = ("get", "pods", "-l", "app.kubernetes.io/name=redis-archive-task", "-o", "name")
         wait_until(lambda: not deployed.kubectl(*tasks), "no pod is left", every=1)

@@ -166,7 +166,7 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
         offered = [printed_restore(listed), printed_restore(status())]
         for command in offered:
             # These know that the flush took jobs of one database only; watch undoes it in all.
-            assert command.replace("file://", "").replace("/3 --to", " --to") == undo
+            assert command.replace("file://", "").replace("/3 --loss", " --loss") == undo
         type_in(target, undo)
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
         for command in (*others, offered[0]):

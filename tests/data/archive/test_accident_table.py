@@ -150,10 +150,11 @@ def test_a_running_archiver_reports_a_drain_and_its_undo(site):
     with site.backed_up():
         site.app(unfinished("mails") + drain("mails"))
         notice = site.archiver.next(Shrunk)
-        assert "since a drain, the server lacks 6 jobs of mails" in notice.what
+        assert "the server has lost 6 jobs of mails in a drain" in notice.what
         assert not site.archiver.is_healthy
         listed = sturdis("archive", "missing", site.url, site.address)
-        assert (listed.returncode, "bull:mails: 4 waiting" in listed.stdout) == (1, True)
+        rows = " ".join(listed.stdout.split())
+        assert (listed.returncode, " mails waiting 4 " in rows) == (1, True)
         site.follow_advice(notice.do)
         wait_until(lambda: site.archiver.is_healthy, "the archiver has seen the jobs")
 

@@ -227,7 +227,10 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
     (gap,) = restore(store, "before:flushall", tmp_path / "second").gaps
     assert (gap.since_ms, gap.keys) == (second.end_ms, 0)
     shown = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stdout
-    assert f"if the FLUSHALL was then, --to {layout.shown_time(second.end_ms)}" in shown
+    assert (
+        f"If the FLUSHALL happened during that gap, pass --to {layout.shown_time(second.end_ms)}"
+        in shown
+    )
 
 
 def test_second_archiver_never_stops_the_first(store, tmp_path):
@@ -272,7 +275,7 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
             wait_until_stored(server)
         (chain,) = run.list_chains(str(store))
         status = ("archive", "status", str(store), "--target")
-        assert "not of this server" in sturdis(*status, url(second)).stdout
+        assert "is from another server" in sturdis(*status, url(second)).stdout
         with archiving(second, store, claimed=True) as archiver:
             assert archiver.next(Followed).anew
         assert chain.history != run.list_chains(str(store))[-1].history
@@ -534,7 +537,7 @@ def test_deleted_archive_is_reported_and_not_recreated(tmp_path):
         where = (tmp_path / "unmounted").as_uri()
         status = sturdis("archive", "status", where, "--target", url(server))
         assert status.returncode == 1
-        assert "is not stored after" in status.stdout
+        assert "was not backed up within" in status.stdout
         (tmp_path / "unmounted").rename(folder)
         archiver.next(Recovered)
         wait_until_stored(server)

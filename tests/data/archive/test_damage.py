@@ -166,4 +166,4 @@ def test_up_applies_a_retention_that_the_spec_sets(archive, is_pruned, tmp_path)
     places = ("--data", str(tmp_path / "data"), "--archive", str(tmp_path / "archive"))
     answer = sturdis(*UP, *places, "--spec", str(spec), "--", "true")
     assert answer.returncode == 0, answer.stderr
-    assert ("pruning of what is older than 30" in answer.stderr) is is_pruned
+    assert ("Restore points older than 30" in answer.stderr) is is_pruned

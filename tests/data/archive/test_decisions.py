@@ -54,7 +54,7 @@ def test_ordinary_use_never_displaces_a_loss_as_the_default():
         assert not alarms or chosen is alarms[-1]
 
 
-def test_the_default_of_the_list_is_the_last_certain_loss_and_never_a_quiet_one():
+def test_the_default_of_the_list_is_every_certain_loss_and_never_a_quiet_one():
     obstacle = TargetError("target.in_use", "it is in use", why="it has keys", do="empty it")
     for seed in SEEDS:
         sorts = random.Random(seed).choices(("certain", "unknown", "quiet"), k=seed % 9)  # noqa: S311
@@ -73,8 +73,8 @@ def test_the_default_of_the_list_is_the_last_certain_loss_and_never_a_quiet_one(
         )  # fmt: skip
         planned = offer.plan(status, obstacle, is_agreed=False)
         assert {*planned.earlier, *planned.losses} == {*losses}
-        likeliest = ([loss for loss in alarms if loss.is_certain] or alarms)[-1:]
-        assert [*planned.losses[: planned.default][-1:]] == likeliest
+        likeliest = [loss for loss in alarms if loss.is_certain] or alarms[-1:]
+        assert [planned.losses[number - 1] for number in planned.default] == likeliest
         assert planned.refusal.code == obstacle.code
 
 

@@ -14,6 +14,7 @@ from sturdis.data.archive import deployed
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.exports import taking
 from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.layout import shown_time
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.health.doctor.archive import NO_BACKUP, with_deployed_archive, with_status
 from sturdis.health.doctor.diagnosis import Diagnoses
@@ -98,6 +99,16 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(site):
         assert "--context prod" in command
     assert "--all-queues" in advised_commands(finding.do)[0]
 
+    # The oldest images report no faults, and describe a loss in other words.
+    old = json.loads(printed)
+    when = shown_time(old["losses"][0]["time_ms"])
+    lost = (
+        f"since a FLUSHALL, the server lacks 30 jobs of orders, which the archive holds at {when}"
+    )
+    old |= {"faults": None, "problems": ["no archiver", f"{lost} {when}: sturdis restore"]}
+    faults = deployed.parse_status(json.dumps(old).encode(), advice).faults
+    assert [fault.message for fault in faults] == ["no archiver"]
+
     refused = sturdis("archive", "status", "--json", str(site.folder / "absent")).stdout
     for content in (refused.encode(), b""):
         assert isinstance(deployed.parse_status(content, advice), Unseen)
@@ -160,4 +171,4 @@ def test_doctor_reads_the_exports_of_a_redis_cluster(tmp_path):
         report = json.loads(sturdis("doctor", url, "--archive", str(store), "--json").stdout)
         (advice,) = (finding["do"] for finding in report["findings"] if finding["id"] == "archive")
         listed = sturdis(*advised_commands(advice)[0].split()[1:])
-    assert "20 jobs of bull:{mails}" in listed.stdout
+    assert " 20  {mails}\n" in listed.stdout

@@ -97,7 +97,7 @@ def restored_jobs(site, into, *options):
     shown = succeeds(
         "restore", site.store, "--into", str(site.folder.with_name(f"back-{into}")), *options
     )
-    return int(re.search(rf"{QUEUE}: (\d+) waiting", shown)[1])
+    return int(re.search(rf"QUEUE +WAITING\n\S*{QUEUE} +(\d+)", shown)[1])
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_commands_work_with_the_key_and_objects_hide_queues(site, tmp_path):
         for _ in range(5):  # some are merged
             add_job(site)
             wait_until_stored(site.server)
-        assert "proven" in succeeds("archive", "prove", site.url, site.store, *key)
+        assert "Restore test passed" in succeeds("archive", "prove", site.url, site.store, *key)
         succeeds("archive", "snapshot", site.store, *key)
         with using_keys(site.key), restored(store, "latest", tmp_path / "back") as back:
             for server in (back, site.server):
@@ -171,7 +171,7 @@ def test_a_plain_archive_is_continued_and_its_plain_objects_are_pruned(site):
 
     def prune_as_advised():
         status = sturdis("archive", "status", site.store, *key).stdout
-        if advice := re.search(r"(?m)^plain .* (sturdis archive prune .*)", status):
+        if advice := re.search(r"- Not encrypted: .*\n +(sturdis archive prune .*)", status):
             type_line(advice[1].replace("--dry-run", "--yes"))
         return advice is None
 
@@ -217,7 +217,7 @@ def check_that_prune_keeps_the_first(site):
     first = min(re.findall(r"\d{8}T[\d.]+Z", " ".join(map(str, points))))
     locked = {path: data for path, data in points.items() if first in str(path)}
     prune = ("archive", "prune", site.store, "--keep", "0.001s", "--yes", *site.new.option)
-    assert re.search(f"kept .* the key of {site.key.public} was not given", succeeds(*prune))
+    assert re.search(f"Kept .* the key of {site.key.public} was not given", succeeds(*prune))
     assert locked.items() <= contents(site).items()
     (kept,) = json.loads(succeeds(*prune, "--json"))["kept"]
     assert {site.folder / name for name in kept["objects"]} == locked.keys()
@@ -231,7 +231,7 @@ def test_newer_chains_work_without_the_old_key(site):
     new = site.new.option
     site.server.call("SET", "between", 1)
     undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", *new)
-    unseen = f"was not seen: the key of {site.key.public} was not given"
+    unseen = f"could not be checked: the key of {site.key.public} was not given"
     with archiving(site.server, opened(site, site.key, site.new), known=True) as archiver:
         archiver.next(notices.Followed)
         add_job(site)
@@ -251,8 +251,8 @@ def test_newer_chains_work_without_the_old_key(site):
     logged = sturdis("archive", "log", site.store, "--accidents", *new)
     assert (logged.stdout.count("FLUSHALL"), error_code(logged)) == (2, "archive.key")
     verified = sturdis("archive", "verify", site.store, *new)
-    verdicts = [line.split()[0] for line in verified.stdout.splitlines()]
-    assert (verified.returncode, verdicts) == (3, ["unknown", "whole"])
+    verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
+    assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
     check_that_prune_keeps_the_first(site)
 
 
@@ -270,7 +270,7 @@ def test_ignores_recipient_named_only_in_the_marker(site):
         assert stranger.public in outcome.obstacle
         assert error_code(sturdis("archive", "snapshot", site.store, *key)) == "archive.key"
     status = sturdis("archive", "status", site.store, *key).stdout
-    assert f"names {stranger.public}, which was not given" in status
+    assert f"recipient {stranger.public}, which you did not pass" in status
     assert archive_a_job(site, site.key, site.new)[0]  # a new key goes on without it
     theirs = opened(site, stranger)
     for name, size in theirs.objects():
@@ -304,7 +304,7 @@ def test_advice_keeps_the_offline_key_as_a_recipient(site):
         add_job(site)
         wait_until_stored(site.server)
         status = ("archive", "status", site.url, site.store, *key)
-        added = re.search(r"if it is yours, add (.*) to this", succeeds(*status))[1].split()
+        added = re.search(r"If it is yours, add (.*) to this", succeeds(*status))[1].split()
         advice = re.search(r"(sturdis archive prove .*)", succeeds(*status, *added))[1]
         assert advice in sturdis(*status, env={**os.environ, "STURDIS_RECIPIENTS": safe}).stdout
         type_line(advice)
@@ -349,7 +349,7 @@ def test_exports_can_be_encrypted_rotated_and_restored(site):
         assert error_code(sturdis(*words, site.store)) == "archive.key"
         assert error_code(sturdis(*words, site.store, *site.safe.option)) == "archive.key"
     status = succeeds("archive", "status", site.url, site.store, *new)
-    assert f"{len(plain)} objects from before" in status
+    assert f"{len(plain)} files from before" in status
     assert f"need the key of {site.key.public}" in status
     succeeds("archive", "verify", site.store, *new, *site.key.option)
     site.server.call("FLUSHALL")
@@ -363,12 +363,12 @@ def test_newer_exports_work_without_the_old_key(site):
     new = site.new.option
     export_a_job(site, site.key, site.new)
     verified = sturdis("archive", "verify", site.store, *new)
-    verdicts = [line.split()[0] for line in verified.stdout.splitlines()]
-    assert (verified.returncode, verdicts) == (3, ["unknown", "whole"])
+    verdicts = re.findall(r"(?m)^(ok|damaged|unknown)\b", verified.stdout)
+    assert (verified.returncode, verdicts) == (3, ["ok", "unknown"])
     site.server.call("FLUSHALL")
     undo = ("restore", site.store, "--all-queues", "--into", site.url, "--yes", "--to", "1h ago")
     done = sturdis(*undo, *new)
-    assert (done.returncode, "was not seen" in done.stdout + done.stderr) == (3, True), done
+    assert (done.returncode, "could not be checked" in done.stdout + done.stderr) == (3, True), done
     assert site.server.call("LLEN", f"bull:{QUEUE}:wait") == 2
     check_that_prune_keeps_the_first(site)
 

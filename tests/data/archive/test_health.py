@@ -60,8 +60,8 @@ def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
         assert problems(copy, server) == ""
         write(server, "SET", "key", "new")
         write(server, "PUBLISH", "channel", "changes no data")
-        assert "it is an old copy" in problems(copy, server)
-        assert "it is an old copy" in prove(target(server), str(copy), None).differences[0]
+        assert "It is an old copy" in problems(copy, server)
+        assert "It is an old copy" in prove(target(server), str(copy), None).differences[0]
         assert problems(store, server) == ""
     assert server.info("stats")["sync_full"] == "1", "no check made the server fork"
 
@@ -159,7 +159,7 @@ def test_nearly_empty_restart_fails_until_accepted(server, store):
     for _restart in range(2):
         server.call("DEBUG", "CHANGE-REPL-ID")
         with archiving(server, store, known=True) as archiver:
-            assert "came back with 3 keys, and the archive holds 500" in archiver.next(Shrunk).what
+            assert "came back with 3 keys, but the backup has 500" in archiver.next(Shrunk).what
     with archiving(server, store, known=True) as archiver:
         archiver.next(Followed)
         first = run.list_chains(str(store))[0]
@@ -193,7 +193,7 @@ def test_keys_that_expire_in_a_gap_are_not_lost(server, store, has_expired):
     server.call("DEBUG", "CHANGE-REPL-ID")
     with archiving(server, store, known=True) as archiver:
         archiver.next(Followed)
-        assert ("came back with 1 keys" in problems(store, server)) is not has_expired
+        assert ("came back with 1 key," in problems(store, server)) is not has_expired
 
 
 def test_restoring_the_keys_clears_the_problem(server, store):

@@ -36,7 +36,7 @@ def test_advised_restore_clears_the_alarm_even_after_jobs_ran(site):
     site.app(add("mails", 40) + add("other", 100))  # with the same ids, and more keys than before
     with site.backed_up():
         (problem,) = site.status()["problems"]
-        assert f"--all-queues --into {site.url}" in problem
+        assert f"--into {site.url} --loss " in problem
         doctor = json.loads(sturdis("doctor", site.url, "--archive", site.address, "--json").stdout)
         (told,) = (one["do"] for one in doctor["findings"] if one["id"] == "archive")
         assert problem.partition(": sturdis ")[2] in told
@@ -70,9 +70,12 @@ def test_each_queue_and_loss_is_decided_separately(site):
     assert "spam" in site.losses()[0][0]
     site.accept("--queue", "spam")
     with site.backed_up():
-        first, second = site.status()["problems"]
+        status = site.status()
+        _first, second = status["problems"]
         site.follow_advice(second)
-        site.follow_advice(first.replace("--queue bull:small", ""))
+        point = status["open_losses"][0]["to"]
+        only_large = f"--queue large --into {site.url} --to {point} --only"
+        site.follow_advice(f"sturdis restore {site.address} {only_large}")
     assert [site.unfinished(one) for one in ("large", "small", "spam")] == [300, 400, 0]
     assert site.prune()
     assert site.losses() == [({"small": 2}, False)]
@@ -191,7 +194,7 @@ def test_bull_jobs_that_may_have_run_are_kept_without_alarm(site):
     site.app(finish("mails", 3), "bull")
     with site.backed_up():
         answer = sturdis("archive", "status", site.url, site.address)
-    assert (answer.returncode, "\nunknown  " in answer.stdout) == (0, True)
+    assert (answer.returncode, "\nPossible losses" in answer.stdout) == (0, True)
     assert (site.prune(), site.losses()) == (1, [({"mails": 3}, True)])
     site.accept()
     assert site.prune() == 0

@@ -70,7 +70,7 @@ def test_snapshot_from_the_archive_allows_pruning(store, tmp_path):
         assert json.loads(refused.stdout)["error"]["code"] == "usage.not_agreed"
         assert len(store.objects()) > before
         assert sturdis("archive", "prune", "--days", "1", str(store)).stdout.startswith(
-            "removed  0"
+            "Nothing to remove"
         )
         plan = sturdis("archive", "prune", "--keep", "0.01s", str(store), "--dry-run", "--json")
         assert json.loads(plan.stdout)["removed"] == 8

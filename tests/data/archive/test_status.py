@@ -89,7 +89,7 @@ def test_status_fails_until_the_user_has_the_documented_rights(server, store):
         for _round in range(2):
             write(server, "HSET", "bull:mails:meta", "opts.maxLenEvents", clock.now_ms())
             next_notice(MaintenanceFailed)
-        assert "proof cannot run" in problems(store, server)
+        assert "restore test cannot run" in problems(store, server)
         assert " ".join(RIGHTS) in problems(store, server)
         server.call("ACL", "SETUSER", "backup", *documented)
         assert next_notice(Proven, despite_failures=True).proof.differences == ()
@@ -110,7 +110,7 @@ def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store
     with ExitStack() as stack:
         answer = sturdis("archive", "status", str(store))
         assert answer.returncode == 1
-        assert "proof cannot run" in answer.stdout
+        assert "restore test cannot run" in answer.stdout
         stack.enter_context(archiving(server, store, known=True)).next(Followed)
         assert problems(store, server) == "", "this archiver promises no proofs"
         shown = answer.stdout + sturdis("archive", "status", *typed).stdout
@@ -185,7 +185,7 @@ def test_time_refers_to_the_corrected_clock(server, store):
     assert "clock was ahead" in meant(during).doubt
     assert meant(ahead_ms).point == AtTime(ahead_ms), "a time that `list` printed keeps its meaning"
     answer = sturdis("restore", str(store), "--to", str(after), "--dry-run")
-    assert "keys     2" in answer.stdout
+    assert answer.stdout.startswith("2 keys will be restored")
     assert "clock was set back" in answer.stderr
     assert "in the future" in run.status(str(store), None).notes[0]
 
@@ -215,8 +215,8 @@ def test_status_of_exports_fails_until_one_is_proven(server, store, tmp_path):
 
     Exporter(at_address(url(server)), store, notify, maintenance=policy).run(stop)
     (problem,) = inventory.status(store).problems
-    assert "proof cannot run" in problem
-    type_line(re.search(r"`(sturdis [^`]*)`", problem)[1])
+    assert "restore test cannot run" in problem
+    type_line(re.search(r"\n  (sturdis .*)", problem)[1])
     assert inventory.status(store).problems == ()
 
 

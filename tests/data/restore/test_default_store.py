@@ -46,7 +46,7 @@ def test_plans_name_their_store(tmp_path):
         for options in ((), ("--all-queues", "--to", "1m ago"), ("--replace", "--into", up.url)):
             plan = sturdis("restore", "--dry-run", *options)
             assert any(
-                line.startswith(("from ", "Backup: ")) and line.endswith(store)
+                line.startswith(("Backup  ", "Backup: ")) and line.endswith(store)
                 for line in plan.stdout.splitlines()
             ), plan
             values = json.loads(sturdis("restore", "--dry-run", "--json", *options).stdout)

@@ -48,7 +48,7 @@ def test_the_flush_that_deleted_the_jobs_is_undone(history, waiting, others, tmp
     assert [one["deleted_jobs"] for one in planned["other_flushes"]] == others
     assert restore(store, "before:flushall", tmp_path / "back").jobs == expected
     shown = sturdis("restore", str(store), "--to", "before:flushall", "--dry-run").stderr
-    assert f"--to {planned['other_flushes'][-1]['position']} goes back" in shown
+    assert f"before it, pass --to {planned['other_flushes'][-1]['position']}" in shown
 
 
 @pytest.mark.parametrize(

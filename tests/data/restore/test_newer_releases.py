@@ -194,7 +194,7 @@ def test_the_plan_names_streams_that_lose_their_idempotency_records(tmp_path):
         live.call("XADD", "orders", "IDMPAUTO", "shop", "*", "item", 1)
         wait_until_stored(live)
     plan = sturdis("restore", store, "--to", "latest", "--dry-run").stdout
-    assert "records of XADD IDMP, which only Redis keeps, in orders" in plan
+    assert "XADD IDMP records of orders are not restored" in plan
 
 
 @needs_redis_88

@@ -172,7 +172,13 @@ def changes_of_everything(pod, server, link):
         assert re.findall(r"FLUSHDB of database (\d+)", accidents) == ["0"], "a restore is none"
     yield "restore --replace"
     with archived(pod):
-        run("restore", *into, "--to", re.search(r"undo .* --to (\S+)", said)[1], "--replace")
+        run(
+            "restore",
+            *into,
+            "--to",
+            re.search(r"To undo this, run:\n.* --to (\S+)", said)[1],
+            "--replace",
+        )
     yield "its undo"
     ask(link(), [("MULTI",), ("FLUSHALL",), ("FUNCTION", "FLUSH"), ("SET", "k", 2), ("EXEC",)])
     yield "a transaction of an administrator"

@@ -141,7 +141,7 @@ def test_refused_restore_changes_nothing(store, tmp_path):
     assert not (tmp_path / "back").exists()
     nearest = damaged.value.do.split()[1]
     seen = sturdis("restore", str(store), "--to", nearest, "--dry-run")
-    assert re.search(r"^keys +[12]$", seen.stdout, re.MULTILINE), seen.stdout
+    assert re.search(r"^(1 key|2 keys) will be restored$", seen.stdout, re.MULTILINE), seen.stdout
     assert not (tmp_path / "back").exists()
     assert error_code(sturdis("restore", str(store))) == "usage"
     assert restore(store, nearest, tmp_path / "back").time_ms
@@ -223,14 +223,14 @@ def test_cli_shows_archive_contents(store, tmp_path):
             assert (told["behind"], told["problems"]) == (0, [])
         answer = sturdis("archive", "status", str(store), "--target", target)
         assert answer.returncode == 1
-        assert "no archiver follows the server" in answer.stdout
+        assert "no backup process is connected to the server" in answer.stdout
     shown = sturdis("archive", "log", str(store), "--job", "7").stdout.splitlines()
     assert [line.split()[2:] for line in shown] == [["SET", "bull:mails:7", "1"]]
     answer = sturdis("archive", "log", str(store), "--command", "flushdb", "--json")
     flushed = json.loads(answer.stdout)
     assert flushed["command"] == ["FLUSHDB"]
     seen = sturdis("restore", str(store), "--to", flushed["position"], "--dry-run")
-    assert "keys     2" in seen.stdout
+    assert seen.stdout.startswith("2 keys will be restored")
     assert sturdis("archive", "verify", str(store)).returncode == 0
     for name, _size in store.objects():
         if name.endswith(layout.SNAPSHOT):

@@ -32,6 +32,8 @@ def said(capsys):
 def test_reports_rejected_store_until_it_works(said):
     behind = Interrupted(REFUSED.what, REFUSED.why)
     assert not judge(SPEC, pod(SPEC), "", COMMANDS).is_known
+    of_older_image = f"archive: falls behind, and tries again: {REFUSED.what}\n   why: denied\n"
+    assert judge(SPEC, pod(SPEC), of_older_image, COMMANDS).trouble.why == "denied"
     found = judge(SPEC, pod(SPEC), said(behind), COMMANDS)
     assert found.trouble
     assert (found.trouble.what, found.trouble.why) == (REFUSED.what, REFUSED.why)

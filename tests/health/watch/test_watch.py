@@ -185,7 +185,7 @@ def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_p
         assert news(watching) == [("event", "jobs.lost", "mails")]
         first, _heading, restore, *_rest = watching.view.told[0].finding.do.splitlines()
     assert first.startswith("first start the archiver again")
-    assert "If the archiver is stopped, start it first" in warnings[0]
+    assert "If the backup process is stopped, start it" in warnings[0]
     with archives.archiving(server, open_store(store)):
         archives.wait_until_stored(server)
         type_line(restore + " --yes")

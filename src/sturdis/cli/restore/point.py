@@ -52,10 +52,16 @@ def text(restored: Restored, store: str, resolved: Resolved) -> str:
     """Return the plan of a full restore."""
     headline = screen.headline(f"{_content(restored)} will be restored")
     paused = "All queues will be paused, because jobs that have finished since would run again."
+    purpose = f"{paused} To resume them later, run:"
+    paused = (
+        screen.suggestion(purpose, _resume(restored))
+        if restored.place
+        else screen.paragraph(paused)
+    )
     return screen.sections(
         headline,
         details(restored, store, resolved),
-        screen.paragraph(paused) if restored.paused and restored.jobs else "",
+        paused if restored.paused and restored.jobs else "",
     )
 
 
@@ -74,9 +80,13 @@ def resume_text(restored: Restored) -> str:
     """Return how to resume the queues that a full restore has paused; empty if there are none."""
     if not (restored.paused and restored.jobs):
         return ""
+    purpose = "All queues are paused. To let workers continue, run:"
+    return screen.suggestion(purpose, _resume(restored))
+
+
+def _resume(restored: Restored) -> str:
     target = ("--target", restored.place) if "://" in restored.place else ()
-    resume = PLAIN.sturdis("queues resume", "--restored", *target)
-    return screen.suggestion("All queues are paused. To let workers continue, run:", resume)
+    return PLAIN.sturdis("queues resume", "--restored", *target)
 
 
 def _content(restored: Restored) -> str:

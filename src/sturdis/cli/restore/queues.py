@@ -71,11 +71,6 @@ def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
     return from_stream.wait_for_archiver(open_store(store), link, output.warning)
 
 
-def nothing_left_out(_restored: Collection[Queue]) -> Sequence[LeftOut]:
-    """The `FindLeftOut` of an address that covers all databases."""
-    return ()
-
-
 def recover_queues(
     output: Output,
     source: Source,
@@ -99,7 +94,7 @@ def recover(
     *,
     dry_run: bool,
     yes: bool,
-    find_left_out: FindLeftOut = nothing_left_out,
+    find_left_out: FindLeftOut = lambda _restored: (),
     loss: Loss | None = None,
 ) -> tuple[restore_jobs.Done, set[Queue]]:
     """Extract the lost jobs from a backup, show the plan and restore.

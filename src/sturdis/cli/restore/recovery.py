@@ -72,9 +72,14 @@ class Recovery:
         typed, server = self._typed, self._server
         advice = Advice.of(typed.store, server) if server else Advice(typed.store)
         with spinner("Looking for lost jobs"):
-            status = self._backup.status(server, advice, "restore")
+            status = self._backup.status(server, advice)
+            # The search for deletions that raise no alert is slow, and stops at any damaged file.
+            ids = (name for name in typed.loss if name != by_loss.ALL)
+            listed = [*status.losses, *filter(None, [status.suspected])]
+            if not all(any(loss.has_id(name) for loss in listed) for name in ids):
+                status = self._backup.status(server, advice, "restore")
         if losses := by_loss.selected(status, typed.loss):
-            return self.of_losses(losses)
+            return self.of_losses(losses, in_all_databases=False)
         if self._output.json:
             problems = [str(fault) for fault in status.faults]
             self._output.value(self._values([]) | {"stuck": [], "problems": problems})
@@ -82,15 +87,18 @@ class Recovery:
             self._output.text(self._nothing_lost(status))
         return OK
 
-    def of_losses(self, losses: Sequence[Loss]) -> int:
-        """Restore losses, each after its own question, and return the exit code."""
+    def of_losses(self, losses: Sequence[Loss], *, in_all_databases: bool = True) -> int:
+        """Restore losses, each after its own question, and return the exit code.
+
+        `in_all_databases` overrides a database in the address, for losses chosen from a list.
+        """
         status, results = OK, list[dict[str, object]]()
         # Restored jobs go to the front of their queue, so the oldest run first in this order.
         for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
             if number and not self._output.json:
                 self._output.aside("")
             try:
-                done = self._of_loss(loss)
+                done = self._of_loss(loss, in_all_databases=in_all_databases)
             except CancelledError as error:
                 if self._output.json:
                     return self._fail(error, results)
@@ -104,9 +112,9 @@ class Recovery:
         self._finish(self._values(results))
         return status
 
-    def _of_loss(self, loss: Loss) -> Done:
-        server = self._server
-        if server and {queue.db or 0 for queue in loss.queues} != {server.address.db}:
+    def _of_loss(self, loss: Loss, *, in_all_databases: bool) -> Done:
+        server, databases = self._server, {queue.db or 0 for queue in loss.queues}
+        if server and in_all_databases and databases != {server.address.db}:
             server = server.without_db()
         with self._restoring():
             request = by_loss.request_for(loss, self._request)
@@ -115,11 +123,10 @@ class Recovery:
 
     def _recover(self, request: Request, server: Reached | None, loss: Loss | None = None) -> Done:
         output, typed = self._output, self._typed
-        # The address covers all databases of a loss, so only other losses could be left out.
         find_left_out = partial(left_out, self._backup, request, server, output.warning)
         done, affected = queues.recover(
             output, self._source, request, server, dry_run=typed.dry_run, yes=typed.yes,
-            find_left_out=queues.nothing_left_out if loss else find_left_out, loss=loss,
+            find_left_out=find_left_out, loss=loss,
         )  # fmt: skip
         if not output.json:
             output.text(done.text)

@@ -256,7 +256,8 @@ def none_fits(
     if isinstance(wanted, BeforeFlush):
         return plan.no_flush(gaps)
     names = " or ".join(queue.base for queue in queues)
-    return plan.no_accident(f"{wanted.kind or 'accident'}{f' of {names}' if names else ''}", gaps)
+    kind = wanted.kind or "bulk deletion"
+    return plan.no_accident(f"{kind} of {names}" if names else kind, gaps)
 
 
 def search(

@@ -95,7 +95,7 @@ def test_exports_work_with_a_read_only_user(site):
             said = []
             for line in process.stderr:
                 said.append(line)
-                if "proven" in line:
+                if "restore test passed" in line:
                     break
             address = next(line.split()[-1] for line in said if "metrics at" in line)
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -105,7 +105,7 @@ def test_exports_work_with_a_read_only_user(site):
             process.send_signal(signal.SIGTERM)
     assert process.returncode == 0
     assert "3 jobs in 1 queue" in "".join(said)
-    assert "can lose the jobs added in the last" in "".join(said)
+    assert "At risk the jobs added in the last" in " ".join("".join(said).split())
     assert [one["jobs"] for one in site.archive("list")] == [3]
     assert site.archive("status")["proof"]["jobs"] == 3
 
@@ -147,7 +147,7 @@ def test_rejects_unsupported_operations(site, tmp_path):
         other = Site(server, site.address)
         with pytest.raises(SturdisError, match="another server"):
             other.export()
-        assert "not of this server" in other.archive("status", status=1)["problems"][0]
+        assert "not from this server" in other.archive("status", status=1)["problems"][0]
     with pytest.raises(SturdisError, match="already contains other data"):
         Site(site.server, tmp_path).export()
     site.store.upload(records.object_name(site.times()[0], records.RECORD), [b'{"format": 2}'])
@@ -193,8 +193,8 @@ def test_detects_drain_although_the_queue_is_refilled(site):
     refused = site.try_restore("--queue", "mails", "--to", "before:drain")
     assert error_code(refused) == "archive.moment"
     said = " ".join(refused.stderr.split())
-    assert f"{shown_time(second.time_ms)} (drain: brings back 9 jobs)" in said
-    assert f"{shown_time(first.time_ms)} (drain: brings back 4 jobs)" in said
+    assert f"{shown_time(second.time_ms)} (drain: 9 jobs)" in said
+    assert f"{shown_time(first.time_ms)} (drain: 4 jobs)" in said
     assert site.restore("--to", shown_time(second.time_ms))["jobs"] == 9
     assert not is_paused(site.server)
 

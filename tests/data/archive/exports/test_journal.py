@@ -169,7 +169,7 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_pat
         pass
     with start_server(tmp_path / "new") as new:
         listed = sturdis("restore", site.address, "--into", f"redis://{LOOPBACK}:{new.port}")
-        assert "only if that one is gone" in " ".join(listed.stdout.split())
+        assert "only if that server is gone" in " ".join(listed.stdout.split())
         assert "replication mode" not in listed.stderr
         type_line(listed.stdout.splitlines()[-1] + " --yes")
         assert new.call("ZCARD", "bull:mails:delayed") == 3

@@ -110,8 +110,8 @@ def test_jobs_lost_to_a_power_cut_are_listed_and_restored_once(tmp_path):
             assert restored.returncode == 0, restored.stderr
             assert missing(back, store) == {}
             shown = sturdis("archive", "missing", str(store)).stdout.splitlines()
-            assert shown[0].startswith("missing  there at 20")
-            assert "  bull:mails: 1 active, which workers had: 3" in shown
+            assert shown[2].startswith("Lost between 20")
+            assert "mails active 1 was active 3" in [" ".join(line.split()) for line in shown]
             assert sorted(work(back, 4)) == ["begun", "kept", "lost", "new"]
             assert missing(back, store) == {}
 

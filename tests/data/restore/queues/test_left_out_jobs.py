@@ -37,7 +37,7 @@ def waiting(site):
 
 
 def restore_command(text):
-    return re.search(r"sturdis restore .* --only", text)[0]
+    return re.search(r"sturdis restore .* --loss \w+", text)[0]
 
 
 @pytest.mark.slow
@@ -68,7 +68,9 @@ def test_restore_of_a_queue_points_to_its_loss_in_another_database(tmp_path, sta
         command = ("restore", site.address, "--queue", "mails", "--into", f"{site.url}/3")
         refused = sturdis(*command)
         advised = restore_command(refused.stderr)
-        answer = sturdis(*command, "--to", advised.split()[-2], "--only")
+        (loss,) = site.status()["open_losses"]
+        assert advised.split()[-1] == loss["loss"]
+        answer = sturdis(*command, "--to", loss["to"], "--only")
         assert "was deleted from bull:mails of database 3" in answer.stdout
         type_line(f"{restore_command(answer.stdout)} --yes")
     assert waiting(site) == [0, 0, 20]
@@ -105,9 +107,9 @@ def test_archiver_advises_with_its_login_and_a_proof_names_the_loss(tmp_path, st
     site.plant("mails", 20, 5)
     site.server.call("FLUSHALL")
     warning = next(event for event in events if event["event"] == "archive-shrunk")
-    assert f"--into {url} --password-file {password} --to " in warning["do"]
+    assert f"--into {url} --password-file {password} --loss " in warning["do"]
     proof = sturdis("archive", "prove", site.url, site.address)
-    assert "lacks 20 jobs of mails" in proof.stderr
+    assert "has lost 20 jobs of mails" in proof.stderr
 
 
 @pytest.mark.slow
@@ -126,4 +128,4 @@ def test_reports_bull_jobs_named_like_bullmq_keys(tmp_path, stack):
     assert "3 Bull jobs (IDs events, marker, meta)" in plan
     assert site.unfinished("old") == 1
     whole = re.search(r"sturdis (restore .*) --into DIR", plan)[1].split()
-    assert re.search(r"\b4 (waiting|jobs)", sturdis(*whole, "--dry-run").stdout)
+    assert re.search(r"QUEUE +WAITING\nbull:old +4\n", sturdis(*whole, "--dry-run").stdout)

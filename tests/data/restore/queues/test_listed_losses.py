@@ -14,12 +14,12 @@ import pytest
 from sturdis.cli.restore.losses import parse_choice
 from sturdis.errors import ArchiveError, TargetError
 from tests.support.backup_sites import Exports, Stream
-from tests.support.running import STURDIS, error_code, sturdis, type_line
+from tests.support.running import STURDIS, sturdis, type_line
 from tests.support.servers import PATIENCE
 
 embedded = pytest.mark.tier("embedded")
 
-WHICH, CONFIRM = "Undo which?", "Restore them?"
+WHICH, CONFIRM = "Restore which?", "Restore them?"
 
 
 @pytest.fixture(params=[Stream, Exports])
@@ -43,6 +43,10 @@ def lose_twice(site):
 
 def restore(site, *options):
     return sturdis("restore", site.address, "--into", site.url, *options)
+
+
+def listed(screen):
+    return re.findall(r"^[0-9a-f]{8} .* (\d+)  (\w+)$", screen, re.MULTILINE)
 
 
 def unfinished(site):
@@ -77,12 +81,15 @@ def test_prints_a_command_for_each_loss_without_a_terminal(site):
     for options in ((), ("--yes",)):
         answer = restore(site, *options)
         assert answer.returncode == refusal.exit_status
-        assert error_code(answer) in ("target.in_use", "archive.foreign")
-        assert re.findall(r"(\d+) jobs of bull:(\w+)", answer.stdout) == [
+        assert "error[" not in answer.stderr
+        assert answer.stderr.endswith("choose a loss.\n")
+        assert listed(answer.stdout) == [
             ("30", "orders"),
             ("5", "mails"),
         ]
         assert unfinished(site) == [0, 0, 2]
+    code = json.loads(restore(site, "--json").stdout)["error"]["code"]
+    assert code in ("target.in_use", "archive.foreign")
     orders, _mails = re.findall(r"sturdis restore .*", answer.stdout)
     with site.backed_up():
         type_line(orders)
@@ -103,11 +110,11 @@ def test_dry_run_lists_the_losses_and_succeeds(site, options):
     lose_twice(site)
     answer = restore(site, "--dry-run", *options)
     assert (answer.returncode, "error" in answer.stderr) == (0, False), answer.stderr
-    assert re.findall(r"(\d+) jobs of bull:(\w+)", answer.stdout) == [
+    assert listed(answer.stdout) == [
         ("30", "orders"),
         ("5", "mails"),
     ]
-    assert "dry run  nothing was written" in answer.stdout
+    assert "Dry run: nothing was changed." in answer.stdout
     assert unfinished(site) == [0, 0, 2]
 
 
@@ -143,8 +150,8 @@ def test_dry_run_without_losses_succeeds_and_says_that_a_restore_would_fail(site
         site.plant("newer", 2)
     answer = restore(site, "--dry-run")
     assert answer.returncode == 0, answer.stderr
-    assert "losses   none" in answer.stdout
-    assert "without --dry-run, this command fails" in answer.stdout
+    assert "No lost jobs found" in answer.stdout
+    assert "Without --dry-run, this command fails" in answer.stdout
     assert restore(site).returncode != 0
 
 
@@ -171,11 +178,11 @@ def test_dry_run_fails_if_the_server_is_down(site):
 
 @pytest.mark.slow
 @embedded
-@pytest.mark.parametrize("choice", ["none", "1"])
-def test_dry_run_on_a_terminal_succeeds_with_any_choice(site, choice):
+def test_dry_run_on_a_terminal_shows_each_plan(site):
     lose_twice(site)
     with site.backed_up():
-        status, screen = on_terminal(site, [(WHICH, choice)], "--dry-run")
+        status, screen = on_terminal(site, [], "--dry-run")
+    assert re.findall(r"(\d+) jobs will be restored", screen) == ["5", "30"]
     assert (status, unfinished(site)) == (0, [0, 0, 2]), screen
 
 
@@ -184,10 +191,26 @@ def test_dry_run_on_a_terminal_succeeds_with_any_choice(site, choice):
 def test_terminal_undoes_only_the_chosen_loss(site):
     lose_twice(site)
     with site.backed_up():
-        status, screen = on_terminal(site, [(WHICH, "7"), (WHICH, "none")])
+        status, screen = on_terminal(site, [(CONFIRM, "n"), (CONFIRM, "")])
         assert (status, unfinished(site)) == (2, [0, 0, 2]), screen
+        status, screen = on_terminal(site, [(CONFIRM, "n"), (CONFIRM, "y")])
+    assert (status, unfinished(site)) == (2, [30, 0, 2]), screen
+
+
+@pytest.mark.slow
+@embedded
+def test_terminal_asks_which_of_many_losses(site):
+    for number in range(6):
+        lose(site, f"queue{number}", 3)
+    with site.backed_up():
+        site.plant("newer", 2)
+    with site.backed_up():
+        status, screen = on_terminal(site, [(WHICH, "9"), (WHICH, "none")])
+        assert (status, "[all]" in screen) == (2, True), screen
+        status, screen = on_terminal(site, [(WHICH, "none")], "--dry-run")
+        assert status == 0, screen
         status, screen = on_terminal(site, [(WHICH, "1"), (CONFIRM, "y")])
-    assert (status, unfinished(site)) == (0, [30, 0, 2]), screen
+    assert (status, [site.unfinished(f"queue{n}") for n in range(2)]) == (0, [3, 0]), screen
 
 
 @pytest.mark.slow
@@ -200,7 +223,7 @@ def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
             site.plant("orders", 5, db=5)
             site.server.call("FLUSHALL")
             site.url += "/3"
-            status, screen = on_terminal(site, [(WHICH, "1"), (CONFIRM, "y")])
+            status, screen = on_terminal(site, [(CONFIRM, "y")])
         assert (status, [site.unfinished("orders", db) for db in (3, 5)]) == (0, [3, 5]), screen
 
 
@@ -209,7 +232,7 @@ def test_terminal_undoes_a_loss_in_all_its_databases(tmp_path):
 def test_terminal_undoes_all_losses_with_the_typed_options(site):
     lose_twice(site)
     with site.backed_up():
-        dialogue = [(WHICH, "all"), (CONFIRM, "y"), (CONFIRM, "y")]
+        dialogue = [(CONFIRM, "y"), (CONFIRM, "y")]
         status, screen = on_terminal(site, dialogue, "--rerun-active", "--no-pause")
     assert (status, unfinished(site)) == (0, [30, 5, 2]), screen
     assert not site.server.call("HEXISTS", "bull:orders:meta", "paused")
@@ -220,8 +243,8 @@ def test_terminal_undoes_all_losses_with_the_typed_options(site):
 def test_offers_the_loss_when_a_flush_has_left_the_server_empty(site):
     lose(site, "orders", 30)
     with site.backed_up():
-        assert "30 jobs of bull:orders" in restore(site).stdout
-        status, screen = on_terminal(site, [(WHICH, ""), (CONFIRM, "y")])
+        assert listed(restore(site).stdout) == [("30", "orders")]
+        status, screen = on_terminal(site, [(CONFIRM, "y")])
     assert (status, site.unfinished("orders")) == (0, 30), screen
 
 

@@ -360,9 +360,9 @@ def test_plan_notes_a_time_before_the_first_export(newest, tmp_path):
         since = backup.catch_up()
         newest.run("await queue(mails).drain();")
         early = backup.restore(*mails, "--to", "1h ago").stdout
-        assert "exports  begin at" in early
-        assert "deleted before the first is not in the store" in early
-        assert "begin at" not in backup.restore(*mails, "--to", since).stdout
+        assert "The backup starts at" in early
+        assert "deleted before that cannot be restored" in early
+        assert "starts at" not in backup.restore(*mails, "--to", since).stdout
 
 
 @pytest.mark.slow

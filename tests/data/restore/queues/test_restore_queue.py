@@ -270,7 +270,7 @@ def test_ambiguous_accidents_are_listed_and_none_is_chosen(site):
     site.server.call_all([("SELECT", 1), ("SET", "cache", 1), ("FLUSHDB",)] * 2)
     wait_until_stored(site.server)
     whole = sturdis("restore", site.store, "--to", "before:flushall", "--dry-run").stdout
-    assert "bull:mails: 1 waiting" in whole
+    assert "QUEUE WAITING bull:mails 1 " in " ".join(whole.split())
     answer = sturdis("restore", site.store, "--to", "before:flushdb", "--dry-run")
     assert (answer.returncode, answer.stderr.count("FLUSHDB of database 1")) == (2, 2)
 

@@ -25,7 +25,7 @@ _WRONG_KEY = (
 )  # fmt: skip
 _EXPIRED = ("ExpiredToken", "TokenRefreshRequired")
 _DENIED = (
-    "AccessDenied", "AllAccessDisabled", "AuthorizationFailure", "AuthorizationPermissionMismatch",
+    "AccessDenied", "AllAccessDisabled", "AuthorizationPermissionMismatch",
 )  # fmt: skip
 _NO_BUCKET = ("NoSuchBucket", "ContainerNotFound", "InvalidBucketName")
 _FULL = ("QuotaExceeded", "XMinioStorageFull", "XMinioAdminBucketQuotaExceeded")
@@ -79,7 +79,7 @@ def of_refusal(message: str, provider: Provider) -> tuple[str, str]:
     code, status = error_code(message), http_status(message)
     detail = f" ({summary(message)})" if code else f" (HTTP {status})" if status else ""
     if code in _WRONG_KEY:
-        return f"the credentials are not valid{detail}", f"check {provider.credentials}"
+        return f"the credentials are refused as invalid{detail}", f"check {provider.credentials}"
     if code in _EXPIRED:
         return f"the credentials have expired{detail}", "log in again, or renew the session token"
     if code == "RequestTimeTooSkewed":
