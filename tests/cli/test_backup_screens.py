@@ -4,16 +4,19 @@ import os
 import re
 import subprocess
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
 from tests import tiers
-from tests.cli.test_screens import SNAPSHOTS, normalized
 from tests.support import SUPPORT
 from tests.support.backup_sites import Stream
 from tests.support.running import STURDIS
+from tests.support.snapshots import normalized
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
+
+SNAPSHOTS = Path(__file__).with_name("screens") / "backup"
 
 SCREENS = {
     "archive-status": "archive status URL store",
@@ -44,7 +47,7 @@ def test_screens_match_their_snapshots(tmp_path):
                 check=False,
             )  # fmt: skip
             text = re.sub(r"\b[0-9a-f]{8}\b(:\d+)?", "ID", normalized(result.stdout, tmp_path))
-            shown[SNAPSHOTS / "backup" / f"{name}.txt"] = f"$ sturdis {line}\n{text}"
+            shown[SNAPSHOTS / f"{name}.txt"] = f"$ sturdis {line}\n{text}"
     for path, text in shown.items():
         if os.environ.get("UPDATE_SCREENS"):
             path.write_text(text)

@@ -22,6 +22,7 @@ from tests.support import SUPPORT
 from tests.support.faults import url_of
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import start_server
+from tests.support.snapshots import normalized
 from tests.support.terminals import on_a_terminal, remaining, widths
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
@@ -62,17 +63,6 @@ SCREENS = {
 }
 """The command lines, in the order in which they run. URL and EMPTY stand for two servers."""
 
-VARYING = {
-    r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?(?:Z| UTC)?|\d{8}T\d{6}Z": "TIME",
-    r"127\.0\.0\.1:\d{4,5}": "127.0.0.1:PORT",
-    r"port: \d+": "port: PORT",
-    r"\b\d+(?:\.\d+)?(?:ms|s|m)\b(?= ago|[.)]|$)": "Ns",
-    r"\b\d+(?:\.\d+)? [KM]?i?B\b": "SIZE",
-    r"\b(BullMQ|[Vv]alkey) \d+\.\d+\.\d+": r"\1 VERSION",
-    r"(?m)^(Binary +)\S+": r"\1PATH",
-}
-"""What differs between two runs, and its placeholder."""
-
 INCREMENT = b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$1\r\n1\r\n"
 
 
@@ -98,13 +88,6 @@ def scene(folder):
             return [addresses.get(word, word) for word in shlex.split(SCREENS[name])]
 
         yield arguments
-
-
-def normalized(text, folder):
-    text = text.replace(str(folder), "DIR")
-    for pattern, placeholder in VARYING.items():
-        text = re.sub(pattern, placeholder, text, flags=re.MULTILINE)
-    return text
 
 
 def comparable(text):

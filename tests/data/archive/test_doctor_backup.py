@@ -105,7 +105,7 @@ def test_status_from_a_pod_gets_commands_for_the_deployment(site):
     lost = (
         f"since a FLUSHALL, the server lacks 30 jobs of orders, which the archive holds at {when}"
     )
-    old |= {"faults": None, "problems": ["no archiver", f"{lost} {when}: sturdis restore"]}
+    old |= {"faults": None, "problems": ["no archiver", f"{lost}: sturdis restore"]}
     faults = deployed.parse_status(json.dumps(old).encode(), advice).faults
     assert [fault.message for fault in faults] == ["no archiver"]
 

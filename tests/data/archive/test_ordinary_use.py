@@ -120,9 +120,9 @@ def test_a_flush_of_bull_is_one_loss(site, seed):
     with site.backed_up():
         site.app(fill(0, 5) + "await queue('q0').client.flushall();" + fill(0, 40), "bull")
         (loss,) = offered(site)
-    assert (loss["kind"], len(loss["queues"]), "--all-queues" in loss["command"]) == (
-        "flush", 5, True,
-    )  # fmt: skip
+        (listed,) = open_backup(site.address).status(at_address(site.url)).losses
+    assert (loss["kind"], len(loss["queues"]), listed.is_of_all_queues) == ("flush", 5, True)
+    assert loss["command"].endswith(f"--loss {listed.short_id}")
 
 
 @both_kinds

@@ -171,7 +171,8 @@ def test_the_jobs_are_offered_to_a_replacement_server(server, site, app, tmp_pat
         listed = sturdis("restore", site.address, "--into", f"redis://{LOOPBACK}:{new.port}")
         assert "only if that server is gone" in " ".join(listed.stdout.split())
         assert "replication mode" not in listed.stderr
-        type_line(listed.stdout.splitlines()[-1] + " --yes")
+        (command,) = (line for line in listed.stdout.splitlines() if " --loss " in line)
+        type_line(f"{command} --yes")
         assert new.call("ZCARD", "bull:mails:delayed") == 3
 
 
