@@ -133,8 +133,8 @@ class Status(Struct, frozen=True, kw_only=True):
             if times > 1:
                 option = shell_command("--expect", f"{base}:drained=on-purpose")
                 yield (
-                    f"{base} was emptied {times} times. If that is intended, pass {option} to "
-                    "`archive run`"
+                    f"{base} was emptied {times} times. If that is intended, start the backup "
+                    f"process with {option}"
                 )
 
 
