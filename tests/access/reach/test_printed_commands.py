@@ -13,6 +13,7 @@ import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.redis.client import Link
+from sturdis.data.archive.losses import short_id
 from sturdis.model.address import Address
 from sturdis.text.pasteable import commands_last
 from tests.support import archives
@@ -164,9 +165,12 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
         assert printed_restore(doctor).replace("file://", "") == listing
         listed = sturdis(*shlex.split(listing)[1:], env=target.environ, cwd=target.folder).stdout
         offered = [printed_restore(listed), printed_restore(status())]
+        # watch reports deletions, which need not be listed losses, so it selects by position.
+        point = re.search(r" --to (\S+) --only", undo)
+        by_id = undo.replace(" --all-queues", "").replace(point[0], f" --loss {short_id(point[1])}")
         for command in offered:
             # These know that the flush took jobs of one database only; watch undoes it in all.
-            assert command.replace("file://", "").replace("/3 --loss", " --loss") == undo
+            assert command.replace("file://", "").replace("/3 --loss", " --loss") == by_id
         type_in(target, undo)
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
         for command in (*others, offered[0]):
