@@ -12,6 +12,8 @@ async function add() {
   const flows = new FlowProducer({ connection });
   for (let number = 0; number < 6; number++) {
     await queues.orders.add('job', { tag: `plain-${number}` }, { removeOnComplete: number % 2 === 0 });
+  }
+  for (let number = 0; number < 6; number++) {
     await queues.orders.add('job', { tag: `own-${number}` }, { jobId: `own-${number}` });
     const children = [0, 1].map((part) => ({
       name: 'job',

@@ -187,8 +187,11 @@ def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
     saved.releases[queue] = job.major or job.release or 0
     if job.state in LISTED and priority_of(job):
         saved.in_turn.add(queue)
-    if job.id.isdigit():
-        saved.last_ids[queue] = max(saved.last_ids[queue], Numbers.of([to_bytes(job.id)]).given)
+    # A job that is held back behind this one has its id already.
+    held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
+    ids = [to_bytes(name) for name in (job.id, held.get("jid", "")) if name.isdigit()]
+    if ids:
+        saved.last_ids[queue] = max(saved.last_ids[queue], Numbers.of(ids).given)
     if job.state == "prioritized" and not job.place.endswith("inf"):
         counter = int(float(job.place)) % PRIORITY_UNIT
         saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)

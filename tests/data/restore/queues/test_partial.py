@@ -23,7 +23,6 @@ ALL_JOBS = {f"{kind}-{number}" for kind in ("plain", "own", "report") for number
 ALL_JOBS |= {f"part-{number}-{part}" for number in range(6) for part in range(2)}
 
 
-
 @pytest.fixture(params=[Stream, Journal])
 def site(request, tmp_path):
     with ExitStack() as stack:
@@ -139,6 +138,22 @@ def test_a_job_that_was_held_back_is_restored(site, options, expected):
             await_loss(site)
             restore(site, *options)
     assert [run["tag"] for run in app(site, "work")] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+def test_a_held_job_does_not_overwrite_the_new_job_with_its_id(site):
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with site.backed_up():
+        with subprocess.Popen(node(site, "hold"), **pipes) as holding:
+            holding.stdout.readline()
+            holding.communicate(b"go\n")
+        site.catch_up()
+        site.server.call("FLUSHALL")
+        app(site, "add")
+        await_loss(site)
+        restore(site, "--rerun-active")
+    assert {run["tag"] for run in app(site, "work")} == ALL_JOBS | {"first", "held", "tick"}
 
 
 @pytest.mark.pure

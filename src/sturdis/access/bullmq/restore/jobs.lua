@@ -54,6 +54,21 @@ local function is_duplicate(job)
   return (tonumber(live[1]) or 0) < job.ends
 end
 
+-- Returns whether an id belongs to a job that `keepLastIfActive` holds back. When BullMQ adds that
+-- job, it overwrites any other with the id.
+local MOST_ACTIVE, held_ids = 1000, nil
+local function is_held(id)
+  if not held_ids then
+    held_ids = {}
+    for _, active in ipairs(call("LRANGE", base .. "active", 0, MOST_ACTIVE - 1)) do
+      local name = redis.pcall("HGET", base .. active, "deid")
+      local held = type(name) == "string" and call("HGET", base .. "dn:" .. name, "jid")
+      if held then held_ids[held] = true end
+    end
+  end
+  return held_ids[id]
+end
+
 -- A parent whose set of children was deleted is never released, since no child finds itself in it.
 local function is_childless(id)
   return call("ZSCORE", base .. "waiting-children", id) and call("EXISTS", base .. id .. ":dependencies") == 0
@@ -86,7 +101,9 @@ local function judge(job)
   if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
     return "duplicate"
   end
-  if not is_used and call("EXISTS", base .. id) == 0 then return "back" end
+  if not is_used and call("EXISTS", base .. id) == 0 then
+    return id:find("^%d+$") and is_held(id) and "conflict" or "back"
+  end
   if not is_stub(id) then return "conflict" end
   return is_plan and "back" or "stub"
 end
@@ -104,6 +121,13 @@ local function deduplicate(id, first, last)
   if last > first + 1 then
     write_later("DEL", base .. "dn:" .. name)
     write_later("HSET", base .. "dn:" .. name, unpack(ARGV, first + 2, last))
+    for at = first + 2, last, 2 do
+      local held = ARGV[at] == "jid" and ARGV[at + 1]:match("^%d+$")
+      -- A new job has the id that was generated for it. Without one, BullMQ generates another.
+      if held and (call("EXISTS", base .. held) == 1 or is_held(held)) then
+        write_later("HDEL", base .. "dn:" .. name, "jid")
+      end
+    end
   end
 end
 

@@ -11,7 +11,7 @@ end
 if action == "permissions" then
   local key = base .. "sturdis:spare"
   local failure = missing_rights({
-    {"HSET", key, "", ""}, {"SET", key, ""}, {"SADD", key, ""}, {"ZADD", key, 0, ""}, {"ZREM", key, ""},
+    {"HSET", key, "", ""}, {"HDEL", key, ""}, {"SET", key, ""}, {"SADD", key, ""}, {"ZADD", key, 0, ""}, {"ZREM", key, ""},
     {"LPUSH", key, ""}, {"RPUSH", key, ""}, {"LINSERT", key, "BEFORE", "", ""}, {"LSET", key, 0, ""},
     {"LREM", key, 1, ""}, {"RENAME", key, key}, {"EXPIRE", key, 1}, {"PEXPIRE", key, 1},
     {"PERSIST", key}, {"DEL", key},

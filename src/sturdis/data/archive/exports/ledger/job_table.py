@@ -182,6 +182,9 @@ class JobTable:
                     self.note_gap(entry, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
         for block in (block for block in segment.blocks if self._covers(block.name)):
+            # The export has superseded it. If it shows a restart, that would count a second time.
+            if block.time_ms < self.base.time_ms and not block.is_of_bull:
+                continue
             self.apply(block, is_early=is_early)
             if block.changes and block.is_of_bull:
                 self.lag_ms = max(self.lag_ms, segment.time_ms - order(block.changes[0].event)[0])
