@@ -173,8 +173,10 @@ def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
             assert command.replace("file://", "").replace("/3 --loss", " --loss") == by_id
         type_in(target, undo)
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
-        for command in (*others, offered[0]):
+        for command in others:
             type_in(target, command)
+        # It reaches the server, and finds that the loss is restored.
+        assert "no open loss has the ID" in run(target, *shlex.split(offered[0])[1:])
         assert target.call(QUEUE, "LLEN", WAIT) == JOBS
 
 
