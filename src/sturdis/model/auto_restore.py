@@ -36,6 +36,8 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     """Jobs that were not restored, since the application had added the same work again."""
     paused: tuple[Queue, ...] = ()
     """The queues that are paused again, as they were before."""
+    is_older: bool = False
+    """Whether the server came back with older data, rather than empty."""
     reason: str = ""
     """Why it was skipped, or has failed."""
 
@@ -68,4 +70,9 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         sentences = [text.format(f"{count:,}") for count, text in counts if count]
         if names := units.listed([queue.short for queue in self.paused], SHOWN_QUEUES):
             sentences.append(f"Queues that were paused before, and stay paused: {names}.")
+        if self.is_older and self.state == "restored":
+            sentences.append(
+                "The server came back with older data. "
+                "Its jobs run again even if they had finished."
+            )
         return sentences

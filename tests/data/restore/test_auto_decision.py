@@ -26,6 +26,7 @@ DOUBTS = {
     "started with data": ("server", lambda server: replace(server, loaded_keys=5)),
     "started with data.": ("server", lambda server: replace(server, aof_bytes=5_000)),
     "behind": ("outage", lambda outage: replace(outage, behind_ms=60_000)),
+    "not running": ("outage", lambda outage: replace(outage, is_observed=False)),
     "last current": ("outage", lambda outage: replace(outage, current_ms=1)),
     "restarted 3 times": ("restarts_ms", lambda _times: [NOW - 60_000, NOW - 30_000, NOW]),
 }
@@ -71,7 +72,7 @@ def test_jobs_must_fit_and_be_older_than_the_restart():
 def test_counts_only_the_time_in_which_the_server_may_have_worked_unseen(seed):
     chance = random.Random(seed)  # noqa: S311  a seed
     old = ServerFacts(run_id="old", started_ms=1)
-    follower, now = Follower(stored_ms=0, longest_poll_ms=15_000), NOW
+    follower, now = Follower(stored_ms=0), NOW
     follower.see(now, old, is_current=True)
     lagging, down = chance.randint(0, 20), chance.randint(1, 200)
     suspended = chance.choice([0, 60_000])
@@ -79,18 +80,20 @@ def test_counts_only_the_time_in_which_the_server_may_have_worked_unseen(seed):
         now += 1_000
         follower.see(now, server, is_current=False)
     now += 1_000 + suspended
+    follower.note_suspension(suspended)
     follower.see(now, ServerFacts(run_id="new", started_ms=now), is_current=False)
     (outage,) = follower.outages
-    assert outage.behind_ms == 1_000 * lagging + (suspended and suspended + 1_000)
+    assert outage.behind_ms == 1_000 * lagging + suspended
+    assert outage.is_observed
     assert follower.outage_before(now) is outage
     assert follower.outage_before(NOW - 1) is None
 
 
-@pytest.mark.parametrize(("started_ms", "behind"), [(NOW - 70_000, []), (NOW - 1_000, [59_000])])
-def test_a_new_backup_process_knows_only_of_a_restart_since_the_last_write(started_ms, behind):
-    follower = Follower(stored_ms=NOW - 60_000, longest_poll_ms=15_000)
+@pytest.mark.parametrize(("started_ms", "observed"), [(NOW - 70_000, []), (NOW, [False])])
+def test_a_new_backup_process_knows_only_of_a_restart_since_the_last_write(started_ms, observed):
+    follower = Follower(stored_ms=NOW - 60_000)
     follower.see(NOW, ServerFacts(run_id="one", started_ms=started_ms), is_current=False)
-    assert [outage.behind_ms for outage in follower.outages] == behind
+    assert [outage.is_observed for outage in follower.outages] == observed
 
 
 def test_watch_sends_each_result_once():

@@ -115,6 +115,31 @@ def test_restores_after_a_rollback(site):
     assert site.unfinished("newer") == 3
 
 
+def test_restores_after_a_rollback_to_a_restored_queue(site):
+    with site.backup("--auto-restore"):
+        site.await_current()
+        site.come_back()
+        site.await_result()
+        wait_until(lambda: not open_backup(site.address).status().losses, "no loss is open")
+        saved = site.save()
+        site.plant("mails", 5)
+        before = site.waiting()
+        site.await_current()
+        site.come_back(saved=saved)
+        result = site.await_result(2)
+    assert (result["state"], result["jobs"], result["is_older"]) == ("restored", 5, True), result
+    assert site.waiting() == before
+
+
+def test_does_not_restore_a_restart_that_it_has_missed(site):
+    with site.backup("--auto-restore"):
+        site.await_current()
+    site.come_back()
+    with site.backup("--auto-restore"):
+        assert "was not running" in site.await_result()["reason"]
+    assert site.waiting() == []
+
+
 def test_restores_after_a_failover_to_an_older_replica(site):
     """The replica gets the master's address, as behind a provider's endpoint."""
     with start_server(site.folder / "replica", *SETTINGS) as replica:
@@ -223,8 +248,12 @@ def test_continues_after_a_crash_without_repeating_a_job(site):
 
 
 def test_refuses_to_start_without_permission_to_write(site):
-    site.server.call("ACL", "SETUSER", "default", "-rpush", "-zadd")
+    site.server.call("ACL", "SETUSER", "default", "-@write", "-@scripting")
     answer = sturdis("archive", "run", site.url, site.address, "--auto-restore", *site.mode)
     assert error_code(answer) == "target.not_allowed"
-    assert "+rpush +zadd" in answer.stderr
     assert not (site.folder / "store").exists()
+
+    (advised,) = (line.split() for line in answer.stderr.splitlines() if "SETUSER" in line)
+    assert site.server.call(*advised) == "OK"
+    with site.backup("--auto-restore"):
+        site.await_current()

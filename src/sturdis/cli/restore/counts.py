@@ -101,8 +101,8 @@ class Counts:
             rest = counted(listed - self.main, "is", "are")
             return f"{start}, of which {rest} skipped or already on the server."
         return (
-            f"{start}, which does not include {self.main - listed:,} more, such as jobs whose "
-            "data survived while their list was deleted."
+            f"{start}, which does not include {self.main - listed:,} more, such as the next "
+            "job of a scheduler, or jobs whose data survived while their list was deleted."
         )
 
 

@@ -7,6 +7,8 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from sturdis.access.bullmq import restore_file as export_reader
 from sturdis.access.bullmq import scripts
 from sturdis.access.bullmq.export_format import JobLine
@@ -205,6 +207,8 @@ def origin_of(
         closing.append("Some lost jobs were not restored. The plan above shows how to get them.")
     values = {"store": store, "other_databases": [part.values() for part in left_out]}
     causes = [*source.causes(found)]
+    # The list of losses shows what else is missing. The other deletions may have been restored.
+    limits = _limits(replace(found, others=()) if loss else found)
     if loss:
         cause = loss.cause if loss.kind else "unknown cause"
         causes = [f"Loss {loss.short_id}: {cause} at {loss_screen.utc(loss.time_ms)} UTC."]
@@ -213,7 +217,7 @@ def origin_of(
         outcomes=found.outcomes,
         listed=loss.jobs if loss else None,
         values=values | _values(found) | source.values(found),
-        notes=[*fate_lines(found.outcomes), *_limits(found), *missing, f"Backup: {store}"],
+        notes=[*fate_lines(found.outcomes), *limits, *missing, f"Backup: {store}"],
         prepare=partial(pauses.pause, outcomes=found.outcomes),
         conclude=partial(note_restored, outcomes=found.outcomes),
         closing=closing,

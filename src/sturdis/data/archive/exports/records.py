@@ -166,7 +166,7 @@ class MissedEvents(Struct, frozen=True):
                 f"the server evicted {keys} {when}. A job whose key was evicted runs without data"
             )
         if self.cause == "set back":
-            event = f"{self.queue.short} went back to an earlier state {when}"
+            event = f"the queue {self.queue.short} went back to an earlier state {when}"
             return f"{event}: the server runs its jobs again, even those that had finished since"
         why = {
             "trimmed": "events were trimmed before they were read",

@@ -12,7 +12,7 @@ from msgspec import Struct
 from sturdis.data.archive.losses import CameBack
 from sturdis.text import units
 
-MAX_BEHIND_MS = 15_000
+MAX_BEHIND_MS = 5_000
 """How long the server may have worked unseen by the backup. Jobs that ran then would run again."""
 
 MAX_AGE_MS = 15 * 60_000
@@ -65,6 +65,8 @@ class Outage(Struct, frozen=True, kw_only=True):
     """When the previous process last answered."""
     behind_ms: int = 0
     """How long the server may have worked since `current_ms`."""
+    is_observed: bool = True
+    """False if it happened before this backup process began."""
 
 
 class Follower:
@@ -72,13 +74,13 @@ class Follower:
 
     Args:
         stored_ms: When the backup last stored something, before this backup process began.
-        longest_poll_ms: A longer time between two polls means that this process was suspended.
     """
 
-    def __init__(self, stored_ms: int, longest_poll_ms: int) -> None:
-        self._longest_poll_ms = longest_poll_ms
+    def __init__(self, stored_ms: int) -> None:
         self._run_id = ""
-        self._polled_ms = 0
+        self._is_new = not stored_ms
+        """Whether the backup has not been current yet, and so has nothing that could be stale."""
+        self._polled_ms = stored_ms
         self._current_ms = stored_ms
         self._seen_ms = stored_ms
         self._behind_ms = 0
@@ -86,13 +88,8 @@ class Follower:
 
     def see(self, now_ms: int, server: ServerFacts | None, *, is_current: bool) -> None:
         """Record a poll. `server` is None if it did not answer."""
-        elapsed_ms = now_ms - self._polled_ms
-        if not self._polled_ms:
-            # Nobody was looking, so the previous process may have run until this one started.
-            until_ms = server.started_ms if server else now_ms
-            self._behind_ms = max(0, until_ms - self._current_ms)
-        elif elapsed_ms > self._longest_poll_ms or (server and server.run_id == self._run_id):
-            self._behind_ms += elapsed_ms
+        if server and self._run_id in ("", server.run_id):
+            self._behind_ms += now_ms - self._polled_ms
         self._polled_ms = now_ms
         if server is None:
             return
@@ -101,14 +98,22 @@ class Follower:
         is_newer = 0 < self._seen_ms < server.started_ms + UPTIME_ERROR_MS
         if server.run_id != self._run_id and (self._run_id or is_newer):
             outage = Outage(
-                current_ms=self._current_ms, seen_ms=self._seen_ms, behind_ms=self._behind_ms
+                current_ms=self._current_ms,
+                seen_ms=self._seen_ms,
+                behind_ms=self._behind_ms,
+                is_observed=bool(self._run_id),
             )
             self.outages = [*self.outages[-MAX_RESTARTS - 1 :], outage]
         self._run_id = server.run_id
         self._seen_ms = now_ms
-        if is_current or not self._current_ms:  # a new backup has missed nothing so far
+        self._is_new &= not is_current
+        if is_current or self._is_new:
             self._current_ms = now_ms
             self._behind_ms = 0
+
+    def note_suspension(self, duration_ms: int) -> None:
+        """Record that this process, and so the backup, did not run for a while."""
+        self._behind_ms += duration_ms
 
     def outage_before(self, noticed_ms: int) -> Outage | None:
         """Return the outage after which the backup noticed a loss; None if it is older than all."""
@@ -136,6 +141,8 @@ def obstacle(
         return "another server answers at this address"
     if reason := deletion_since_start(server) or _other_explanation(came_back, server):
         return reason
+    if not outage.is_observed:
+        return "the backup process was not running, so the jobs may have run or been deleted"
     if outage.behind_ms > MAX_BEHIND_MS:
         behind = units.lasting(outage.behind_ms / 1000)
         return f"the backup was up to {behind} behind, so some of the jobs may have run"

@@ -27,8 +27,8 @@ logger = Logger(__name__)
 
 POLL_SECONDS = 2.0
 
-LONGEST_POLL_MS = 15_000
-"""A poll that fails can take as long as its timeouts."""
+SUSPENDED_MS = 5_000
+"""A pause between two polls that is longer than this was not planned."""
 
 TAKE_OVER_MS = 60_000
 """After this long, a process continues the restore that another one has started."""
@@ -76,7 +76,7 @@ class AutoRestorer:
         self._address = address
         self._report = report
         self._request = restoring.request(address, program)
-        self._follower = Follower(_last_stored_ms(address), LONGEST_POLL_MS)
+        self._follower = Follower(_last_stored_ms(address))
         self._began_ms = clock.now_ms()
         self._link: Link | None = None
         self._facts: ServerFacts | None = None
@@ -84,6 +84,8 @@ class AutoRestorer:
         """Whether this process writes the backup. Until then, it may be waiting for another."""
         self._is_current = False
         self._has_news = False
+        self._reported_ms = 0
+        """When the backup last reported a loss. A restore follows that report in the log."""
         self._settled = ""
         """The run ID of the last server process that needs nothing more."""
         self._claimed = ""
@@ -98,6 +100,8 @@ class AutoRestorer:
         elif isinstance(notice, notices.Followed | notices.Recovered | Exported):
             self._is_attached = True
             self._is_current = True
+        elif isinstance(notice, notices.Shrunk | Lost):
+            self._reported_ms = clock.now_ms()
         if isinstance(notice, notices.Followed | notices.Shrunk | Exported | Lost):
             self._has_news = True
             self._wake.set()
@@ -119,8 +123,12 @@ class AutoRestorer:
                 thread.join(STOP_SECONDS)
 
     def _poll(self) -> None:
+        paused_ms = clock.now_ms()
         while not self._stop.wait(POLL_SECONDS if self._facts else POLL_SECONDS / 4):
+            if (pause_ms := clock.now_ms() - paused_ms) > SUSPENDED_MS:
+                self._follower.note_suspension(pause_ms)
             self._see()
+            paused_ms = clock.now_ms()
         self._disconnect()
 
     def _see(self) -> None:
@@ -178,6 +186,8 @@ class AutoRestorer:
             self._continue(backup, record)
         elif not self._follower.outages:
             self._settled = run_id
+        elif self._reported_ms < self._follower.outages[0].current_ms:
+            logger.debug("the backup has reported no loss since the server restarted")
         elif losses := self._losses(backup, records):
             self._decide(backup, losses, records)
 
@@ -215,6 +225,7 @@ class AutoRestorer:
             losses=tuple(loss.short_id for loss in losses.values()),
             queues=tuple(dict.fromkeys(queue for loss in losses.values() for queue in loss.queues)),
             jobs=sum(loss.jobs or 0 for loss in losses.values()),
+            is_older=any(loss.came_back == "older" for loss in losses.values()),
             reason=reason,
         )
         if reason:

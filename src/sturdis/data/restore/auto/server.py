@@ -19,6 +19,13 @@ ANY_QUEUE = Queue("bull", "sturdis")
 """Stands in for the queues of a server that has none yet."""
 
 
+PERMISSIONS = (
+    "+eval +evalsha +del +expire +hdel +hset +hsetnx +linsert +lpush +lrem +lset +persist +pexpire "
+    "+rename +renamenx +rpush +sadd +set +srem +zadd +zrem"
+)
+"""What a restore needs in addition to the permissions of a backup."""
+
+
 def facts(link: Link, *, with_flushes: bool = False) -> ServerFacts | None:
     """Return what INFO says about a server process; None if that does not identify it."""
     info = client.info(link)
@@ -65,7 +72,12 @@ def require_usable(server: Reached) -> None:
     except TargetError as error:
         if error.code == "target.not_allowed":
             error.what = "--auto-restore needs a Redis user that may write the queues"
-            error.do += "\nOr remove --auto-restore, since the backup itself only reads"
+            user = server.address.username or "default"
+            error.do = (
+                "give the user write access to the queues' keys, and allow these commands:\n"
+                f"  ACL SETUSER {user} {PERMISSIONS}\n"
+                "Or remove --auto-restore, since the backup itself only reads"
+            )
         raise
     if not is_identified:
         raise UsageError(

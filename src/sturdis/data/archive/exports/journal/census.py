@@ -196,6 +196,10 @@ class Census:
             tally.has_events = tally.is_stale = False
             tally.ended_since_count = 0
 
+    def forget_marks(self) -> None:
+        """Forget the earlier restores, since a restart may have erased their marks."""
+        self._marks = {}
+
     def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:
         """Return whether a restore has written to one of these queues since the last call."""
         replies = masters.ask({queue: [("HLEN", queue.key(MARKS))] for queue in names})

@@ -274,6 +274,7 @@ class Recorder:
             why = f"{error.what}: {error.why}" if isinstance(error, SturdisError) else str(error)
             self._notify(notices.Interrupted("the queues' events are not being read", why))
         self._failing_since = self._failing_since or now
+        self._census.forget_marks()
         self._finish_sync(self._syncs_requested, None)
         pause = min(MAX_RECONNECT_SECONDS, RECONNECT_SECONDS + (now - self._failing_since) / 10)
         self._pause(segments.HEARTBEAT_SECONDS if self.refusal else pause)

@@ -16,10 +16,10 @@ Cause = Literal["unread", "no_events", "gap", "no_data", "unannounced", "new"]
 REASONS: dict[Cause, str] = {
     "unread": "its latest events are not stored",
     "no_events": "it keeps no events, so only exports save it",
-    "gap": "its journal has a gap, which the next export closes",
+    "gap": "its change log has a gap, which the next export closes",
     "no_data": "the data of some jobs was not read",
-    "unannounced": "it has jobs that came without an event",
-    "new": "the archiver has not found it yet",
+    "unannounced": "it has restored or other jobs without an event, which the next export saves",
+    "new": "the backup process has not found it yet",
 }
 
 

@@ -233,13 +233,19 @@ def _server_evidence(
             has_restarted=has_restarted, flushes=flushes, took_database=took_database
         )
         # The queues that are newer than the data which the server came back with are gone.
-        if has_restarted and any(gap.kind == "rollback" for entry in entries for gap in entry.gaps):
+        if has_restarted and any(_went_back(table, entry) for entry in entries):
             reset = "rollback"
         for entry in entries:
             now = later.queues.get(entry.name)
             progress = now.progress if now else None
             by_queue[entry.name] = ServerEvidence(later.end_ms, reset, progress, unexplained)
     return by_queue
+
+
+def _went_back(table: JobTable, entry: QueueEntry) -> bool:
+    """Return whether a queue is in an earlier state. Right after a restore, it has no events."""
+    has_older_events = any(gap.kind == "rollback" for gap in entry.gaps)
+    return has_older_events or (entry.was_reset and evidence.has_survivor(table, entry))
 
 
 def _store(
