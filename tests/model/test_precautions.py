@@ -169,7 +169,9 @@ def test_jobs_of_all_databases_outlive_a_plan_that_empties_the_server(tmp_path):
         free.call_all([*waiting("mails", 20), ("SELECT", 3), *waiting("bills", 5), ("SELECT", 0)])
         doctor = sturdis("doctor", f"{render.url}/3", "--json", env=environ)
         advice = {it["id"]: it["do"] for it in json.loads(doctor.stdout)["findings"]}
-        _save, export, change, _bring_back, restore = advice["persistence.appendonly"].split("\n")
+        steps = advice["persistence.appendonly"].split("\n")
+        _save, export, change, _bring_back, restore, otherwise = steps
+        assert "--auto-restore" in otherwise
         assert "paid instance" in change
         type_in(export)
         free.kill()

@@ -254,6 +254,6 @@ def test_refuses_to_start_without_permission_to_write(site):
     assert not (site.folder / "store").exists()
 
     (advised,) = (line.split() for line in answer.stderr.splitlines() if "SETUSER" in line)
-    assert site.server.call(*advised) == "OK"
+    assert site.server.call(*advised) == b"OK"
     with site.backup("--auto-restore"):
         site.await_current()

@@ -98,6 +98,8 @@ def test_verbose_only_adds(seed):
 @pytest.mark.parametrize("seed", range(20))
 def test_lost_jobs_and_their_restore_come_first(seed):
     result = generated(seed)
+    # An ongoing eviction is the one problem that must be fixed before a restore.
+    result = replace(result, found=[found for found in result.found if found.id != "keys.evicted"])
     flushed = Diagnosis("keys.flushed", Severity.SERIOUS, "a flush", "seen", "why", "deny it")
     result = with_flush_in_backup(result.plus(flushed))
     screen = screen_of(result)

@@ -69,6 +69,9 @@ SUPERSEDED = "superseded"
 OVER = (*FINISHED, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
+_RDOF = rb"\"rdof\":true"
+"""That option of a child, in its encoded line."""
+
 _CURRENT = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
 WHERE queue = ? AND id = ? AND NOT is_displaced
@@ -218,7 +221,7 @@ class JobTable:
         for change in self._without_passed(entry, block.changes):
             if change.event not in repeated or self._has_row(entry, change):
                 self._change(entry, change, is_early=is_early)
-        entry.late_ms = _late_ms(block, self.base.journal_ms) or entry.late_ms
+        entry.late_ms = unread.late_ms(block, self.base.journal_ms) or entry.late_ms
         self._apply_reads(entry, block)
 
     def _without_passed(self, entry: QueueEntry, changes: Sequence[Change]) -> Sequence[Change]:
@@ -524,7 +527,8 @@ class JobTable:
             if child.parent_fields["timestamp"] != parent.fields["timestamp"]:
                 continue
             # A parent whose set of children was evicted lists none of them.
-            if entry.has_evictions and not (child.is_awaited or child.outcomes):
+            is_unlisted = not (child.is_awaited or child.outcomes)
+            if entry.has_evictions and is_unlisted and self._stays_with_parent(entry, child.key):
                 continue
             fields |= child.parent_fields
             for listed in (awaited, *ended.values()):
@@ -535,6 +539,15 @@ class JobTable:
                 ended[part][child.key] = value
         flat: dict[str, Any] = {part: [*chain(*pairs.items())] for part, pairs in ended.items()}
         return replace(parent, fields=fields, dependencies=[*awaited], **flat)
+
+    def _stays_with_parent(self, entry: QueueEntry, child: str) -> bool:
+        """Return whether a child was not removed, and has no `removeDependencyOnFailure`."""
+        condition = "id = ? AND NOT is_removed AND NOT instr(line, ?)"
+        return any(
+            self.select(other, "1", condition, to_bytes(child.removeprefix(base)), _RDOF).fetchone()
+            for other in self.entries.values()
+            if other.name.db == entry.name.db and child.startswith(base := other.name.key(""))
+        )
 
     def _with_expiry(self, entry: QueueEntry, job: JobLine) -> JobLine:
         """Return a job with the expiry of its deduplication key, which duplicates can extend."""
@@ -567,15 +580,6 @@ class JobTable:
 
 def _has_passed(change: Change) -> bool:
     return change.state == "completed" and bool(change.added) and change.id.isdecimal()
-
-
-def _late_ms(block: Block, window_ms: int) -> int:
-    """Return the block's time if it read a new job too late to get its data, else 0."""
-    for change in block.changes:
-        is_unread = change.added and not change.fields and change.state not in ENDS
-        if is_unread and block.time_ms - order(change.added)[0] > window_ms:
-            return block.time_ms
-    return 0
 
 
 def _is_new_job(entry: QueueEntry, change: Change, owner: _IdOwner) -> bool:

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
 from sturdis.access.bullmq.restore_file import PRIORITY_UNIT, priority_of
+from sturdis.data.archive.exports.journal.segments import Block
+from sturdis.model.bullmq.events import ENDS, order
 from sturdis.model.bullmq.queues import DELAY_UNIT
 
 _FIRST_WITH_PRIORITIZED = 4
@@ -31,3 +33,12 @@ def moved(job: JobLine, state: str, detail: str, time_ms: int, counter: int) -> 
         score = priority * PRIORITY_UNIT + counter % PRIORITY_UNIT
         return replace(job, state="prioritized", place=str(score))
     return replace(job, state="waiting", place="")
+
+
+def late_ms(block: Block, window_ms: int) -> int:
+    """Return the block's time if it read a new job too late to get its data, else 0."""
+    for change in block.changes:
+        is_unread = change.added and not change.fields and change.state not in ENDS
+        if is_unread and block.time_ms - order(change.added)[0] > window_ms:
+            return block.time_ms
+    return 0
