@@ -94,6 +94,8 @@ class Done:
     status: int
     values: dict[str, object]
     text: str
+    needs_second_pass: bool = False
+    """Whether jobs may have been lost between the search and the end of this restore."""
 
 
 def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> int:

@@ -120,7 +120,8 @@ def recover(
         if recovery.outcomes and server:
             done = restore_jobs.perform(output, server, path, origin, choices)
             affected = set[Queue]() if dry_run else _with_parents(recovery.outcomes, path)
-            return dataclasses.replace(done, status=status), affected
+            is_racing = not dry_run and any(queue.has_lost_counter for queue in recovery.outcomes)
+            return dataclasses.replace(done, status=status, needs_second_pass=is_racing), affected
         saved = export_reader.read(path) if recovery.outcomes else export_reader.Saved()
     names = _searched(request.queues, server.address.db if server and left_out else None)
     if not recovery.outcomes:

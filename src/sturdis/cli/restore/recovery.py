@@ -34,6 +34,12 @@ if TYPE_CHECKING:
     from sturdis.model.bullmq.queues import Queue
 
 
+SEARCHING_AGAIN = (
+    "A job ID counter was evicted, so new jobs could overwrite older ones until this restore "
+    "raised it. Searching the backup again for such jobs."
+)
+
+
 class Recovery:
     """The restores of queues that one command makes, and the check that follows them."""
 
@@ -98,7 +104,9 @@ class Recovery:
             if number and not self._output.json:
                 self._output.aside("")
             try:
-                done = self._of_loss(loss, in_all_databases=in_all_databases)
+                for done in self._of_loss(loss, in_all_databases=in_all_databases):
+                    status = max(status, done.status)
+                    results.append({"loss": loss.short_id, **done.values})
             except CancelledError as error:
                 if self._output.json:
                     return self._fail(error, results)
@@ -106,20 +114,24 @@ class Recovery:
                 status = max(status, USAGE)
             except SturdisError as error:
                 return self._fail(error, results)
-            else:
-                status = max(status, done.status)
-                results.append({"loss": loss.short_id, **done.values})
         self._finish(self._values(results))
         return status
 
-    def _of_loss(self, loss: Loss, *, in_all_databases: bool) -> Done:
+    def _of_loss(self, loss: Loss, *, in_all_databases: bool) -> Iterator[Done]:
         server, databases = self._server, {queue.db or 0 for queue in loss.queues}
         if server and in_all_databases and databases != {server.address.db}:
             server = server.without_db()
         with self._restoring():
             request = by_loss.request_for(loss, self._request)
             request = self._source.prepare(request, loss.point, server, self._output.warning)
-            return self._recover(request, server, loss)
+            done = self._recover(request, server, loss)
+            yield done
+            if done.needs_second_pass:
+                self._output.aside(screen.sections("", screen.paragraph(SEARCHING_AGAIN)))
+                request = self._source.prepare(request, loss.point, server, self._output.warning)
+                second = self._recover(request, server, replace(loss, jobs=None))
+                if second.values["jobs"]:
+                    yield second
 
     def _recover(self, request: Request, server: Reached | None, loss: Loss | None = None) -> Done:
         output, typed = self._output, self._typed

@@ -95,7 +95,7 @@ class History:
         self.major = 0
         self.last_id = 0
         self._counter = 0
-        self._counter_lost_ms = 0
+        self.counter_lost_ms = 0
         """When the id counter was evicted. New jobs then overwrite those that have their ids."""
         self._lowest_rank = 0
         self._highest_rank = 0
@@ -294,7 +294,7 @@ class History:
             self._lose_settings(is_own_pause=kind == "obliterate", is_undone=is_undone)
         if b"id" in keys:
             self._counter = 0
-            self._counter_lost_ms = time_ms if kind == "del" and fate == "lost" else 0
+            self.counter_lost_ms = time_ms if kind == "del" and fate == "lost" else 0
         # A restored job brings its own deduplication key.
         for key in keys & self._deduplication.keys():
             del self._deduplication[key]
@@ -481,8 +481,8 @@ class History:
         ):
             timestamp = words[3 + 2 * names.index(b"timestamp")]
             if job is None or job.timestamp != timestamp:
-                if job and self._counter_lost_ms and job.state not in FINISHED:
-                    loss = Loss(job, "lost", self._counter_lost_ms, was_locked=True, has_hash=False)
+                if job and self.counter_lost_ms and job.state not in FINISHED:
+                    loss = Loss(job, "lost", self.counter_lost_ms, was_locked=True, has_hash=False)
                     self._lose(job, loss)
                 job = self._create(suffix, timestamp)
         elif job and b"processedOn" in names:

@@ -52,6 +52,7 @@ class LostJobs:
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
         self.outcome = Outcome(queue, major=history.major)
+        self.outcome.has_lost_counter = bool(history.counter_lost_ms)
         self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
         self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
         self.restored: list[Loss] = []

@@ -96,6 +96,8 @@ class Outcome(Struct):
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0
     """How many restored jobs have a deduplication id. A finished duplicate would go unseen."""
+    has_lost_counter: bool = False
+    """Whether new jobs overwrite older ones, until the restore raises the evicted id counter."""
     held_back: int = 0
     """How many further jobs are restored that `keepLastIfActive` held back behind active ones."""
     files: set[str] = field(default_factory=set)
