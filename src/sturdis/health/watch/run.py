@@ -135,6 +135,8 @@ class View(Struct, frozen=True):
     """Whether the heartbeat was called, and failed."""
     unusual: Sequence[Diagnosis] = ()
     """The entries of the next digest."""
+    unalerted: Sequence[Diagnosis] = ()
+    """Doctor's critical findings of the last check that have not raised an alert."""
 
 
 class Watcher(AbstractContextManager["Watcher"]):
