@@ -4,9 +4,11 @@ import json
 import random
 import subprocess
 
+import click
 import pytest
 
 from sturdis.access.bullmq.reader import Job
+from sturdis.cli.shared.durations import unix_time
 from sturdis.errors import UsageError
 from sturdis.model.bullmq import dialects
 from sturdis.model.bullmq.dialects import Traces
@@ -170,3 +172,28 @@ def test_truncated_names_stay_distinct():
     assert table.abbreviated(["notify-email", "notify-sms"], 10) == ["noti…email", "notify-sms"]
     alike = ["notify-eu-email", "notify-us-email"]
     assert table.abbreviated(alike, 10) == alike
+
+
+@pytest.mark.parametrize(
+    ("state", "fields", "matches"),
+    [
+        ("failed", {b"processedOn": b"1000", b"finishedOn": b"5000"}, True),
+        ("failed", {b"finishedOn": b"4999"}, False),
+        ("failed", {b"finishedOn": b"9001"}, False),
+        ("failed", {b"timestamp": b"6000"}, False),
+        ("delayed", {b"processedOn": b"9000", b"failedReason": b"down"}, True),
+        ("delayed", {b"processedOn": b"6000"}, False),
+        ("completed", {b"processedOn": b"6000", b"failedReason": b"down"}, False),
+    ],
+)
+def test_a_period_matches_only_jobs_whose_last_attempt_failed_in_it(state, fields, matches):
+    search = Search([state], failed_after=5, failed_before=9)
+    assert search.holds(Job(b"1", fields), state, 0) is matches
+
+
+@pytest.mark.parametrize(
+    "text", ["", "2h", "14:30", "2026-03-01", "2026-03-01T14:30", "2026-13-01T00:00Z"]
+)
+def test_a_time_needs_a_date_and_a_zone(text):
+    with pytest.raises(click.BadParameter, match="such as 2026"):
+        unix_time(text)

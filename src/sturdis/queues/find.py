@@ -49,12 +49,19 @@ class Search(Struct, frozen=True):
     """Only jobs with these ids; empty matches any id."""
     signature: str = ""
     """The `signature_id` of the error."""
+    failed_after: float | None = None
+    failed_before: float | None = None
+    """Inclusive bounds on the time of the job's last failed attempt, in Unix seconds."""
+
+    @property
+    def _has_period(self) -> bool:
+        return self.failed_after is not None or self.failed_before is not None
 
     @property
     def is_narrow(self) -> bool:
         """Whether there is any filter besides the states."""
         filters = (self.where, self.reason, self.name, self.data, self.contains, self.ids)
-        return any(filters) or bool(self.signature) or self.since is not None
+        return any(filters) or bool(self.signature) or self.since is not None or self._has_period
 
     @property
     def parts(self) -> Sequence[str]:
@@ -66,6 +73,8 @@ class Search(Struct, frozen=True):
     def fields(self) -> tuple[bytes, ...]:
         """Fields of a job that the search needs."""
         needed = {b"data"} if self.data or self.contains else set()
+        if self._has_period:
+            needed.add(b"processedOn")
         return (*ALWAYS, *needed.union(self.where.fields if self.where else ()) - {*ALWAYS})
 
     def holds(self, job: Job, state: str, now_ms: int) -> bool:
@@ -90,6 +99,8 @@ class Search(Struct, frozen=True):
             time_ms = get(b"finishedOn") or get(b"timestamp") or b""
             if not time_ms.isdigit() or now_ms - int(time_ms) > 1000 * self.since:
                 return False
+        if self._has_period and not self._failed_in_period(job, state):
+            return False
         stored = get(b"data") or b"{}"
         if self.data:
             decoded = data_filter.loads("data", stored)
@@ -98,6 +109,20 @@ class Search(Struct, frozen=True):
         if not all(data_filter.contains(stored, text) for text in self.contains):
             return False
         return self.where is None or (self.where.evaluate or self.where)(job, state)
+
+    def _failed_in_period(self, job: Job, state: str) -> bool:
+        if state == "failed":
+            time_ms = job.fields.get(b"finishedOn", b"")
+        elif state not in ("active", "completed") and error_of(job):
+            # For a job that will be retried, BullMQ stores only when the attempt started.
+            time_ms = job.fields.get(b"processedOn", b"")
+        else:
+            return False
+        if not time_ms.isdigit():
+            return False
+        if self.failed_after is not None and int(time_ms) < 1000 * self.failed_after:
+            return False
+        return self.failed_before is None or int(time_ms) <= 1000 * self.failed_before
 
     def _has_error(self, job: Job) -> bool:
         reason = job.fields.get(b"failedReason", b"").decode(errors="replace")

@@ -31,6 +31,7 @@ from sturdis.cli.queues.job_plans import (
 )
 from sturdis.cli.queues.options import Place, place_options, queue_argument, release_option
 from sturdis.cli.shared import progress, screen
+from sturdis.cli.shared.durations import unix_time
 from sturdis.cli.shared.options import AGE, Command, json_option
 from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.targets import TargetCommand
@@ -61,6 +62,8 @@ class SearchOptions:
     data: Sequence[str] = ()
     contains: Sequence[str] = ()
     signature: str = ""
+    failed_after: float | None = None
+    failed_before: float | None = None
 
     @property
     def is_narrow(self) -> bool:
@@ -82,6 +85,7 @@ class SearchOptions:
             self.states or default, where, self.reason, self.name, self.since,
             data=[*map(data_filter, self.data)], contains=self.contains,
             ids=[*dict.fromkeys(map(os.fsencode, ids))], signature=self.signature,
+            failed_after=self.failed_after, failed_before=self.failed_before,
         )  # fmt: skip
 
 
@@ -108,8 +112,8 @@ single_criterion = functools.partial(click.option, callback=_given_once, multipl
 ids_argument = click.argument("ids", nargs=-1, metavar="[ID…]", callback=_not_empty)
 
 
-def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
-    """Return the filter options. Without `can_fail`, those for failed jobs are hidden."""
+def _filters() -> "Sequence[Callable[[Any], Any]]":
+    """Return the filter options."""
     return (
         criterion(
             "--data",
@@ -132,15 +136,13 @@ def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
         single_criterion(
             "--reason",
             metavar="TEXT",
-            help="Match failed jobs whose error message contains this text.",
-            hidden=not can_fail,
+            help="Match jobs whose last error message contains this text.",
         ),
         single_criterion(
             "--signature",
             metavar="ID",
             help="Match one group of failed jobs, by the signature that `queues show` or `doctor` "
             "prints.",
-            hidden=not can_fail,
         ),
         single_criterion("--name", metavar="NAME", help="Match jobs with this name."),
         click.option(
@@ -149,6 +151,19 @@ def _filters(*, can_fail: bool) -> "Sequence[Callable[[Any], Any]]":
             metavar="AGE",
             help="Match jobs that finished (or, if unfinished, were added) within this period, "
             "such as 30m or 7d.",
+        ),
+        single_criterion(
+            "--failed-after",
+            type=unix_time,
+            metavar="TIME",
+            help="Match jobs whose last attempt failed at or after this time, such as "
+            "2026-03-01T14:30:00Z.",
+        ),
+        single_criterion(
+            "--failed-before",
+            type=unix_time,
+            metavar="TIME",
+            help="Match jobs whose last attempt failed at or before this time.",
         ),
         click.option("--failed-since", type=AGE, metavar="AGE", hidden=True),  # its former name
     )
@@ -170,11 +185,24 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
             contains: Sequence[str] = (),
             failed_since: float | None = None,
             signature: str | None = None,
+            failed_after: float | None = None,
+            failed_before: float | None = None,
             **options: Any,
         ) -> Any:
             since = failed_since if since is None else since
+            if failed_after and failed_before and failed_after > failed_before:
+                raise click.UsageError("--failed-after must not be later than --failed-before.")
             what = SearchOptions(
-                state, where_, reason or "", name or "", since, data, contains, signature or ""
+                state,
+                where_,
+                reason or "",
+                name or "",
+                since,
+                data,
+                contains,
+                signature or "",
+                failed_after,
+                failed_before,
             )
             return command(*arguments, what=what, **options)
 
@@ -186,7 +214,7 @@ def search_options(states: Sequence[str]) -> Callable[[Command], Command]:
                 help="Match only jobs in this state. Can be repeated.",
                 hidden=len(states) == 1,
             ),
-            *_filters(can_fail="failed" in states),
+            *_filters(),
         )
         return functools.reduce(lambda inner, option: option(inner), reversed(options), gathered)
 

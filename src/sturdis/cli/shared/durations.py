@@ -1,4 +1,4 @@
-"""Types for options whose value is a duration."""
+"""Types for options whose value is a duration or a point in time."""
 
 import math
 from typing import Any
@@ -36,3 +36,17 @@ class Days(Seconds):
     """A duration within a range, where a bare number and the result are in days."""
 
     unit_seconds = 86_400.0
+
+
+def unix_time(text: str) -> float:
+    """Return an ISO 8601 time in Unix seconds. It needs a time zone, so that none is guessed."""
+    from datetime import datetime
+
+    example = "such as 2026-03-01T14:30:00Z or 2026-03-01T15:30+01:00"
+    try:
+        moment = datetime.fromisoformat(text.strip().upper())
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a date and time, {example}.") from None
+    if moment.tzinfo is None:
+        raise click.BadParameter(f"{text!r} needs a time zone, {example}.")
+    return moment.timestamp()
