@@ -45,6 +45,9 @@ HISTORY_MEGABYTES = 40
 FIRST_SEED, SEEDS = 101, 4
 APPLICATION_EVERY = 3
 
+DEPLOYMENTS = {40: "stop", 45: "start", 90: "stop", 95: "start"}
+"""What happens to all workers of the application after which check."""
+
 HEALTHY_QUEUES = 12
 JOBS_A_SECOND, BUSY_SECONDS, BUSY_PERCENT = 1_000, 20, 3
 
@@ -95,6 +98,7 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
 
         one_round()  # only the first searches all keys
         yield one_round
+        announced(watcher.view.expected_commands, watcher.view.commands)
 
 
 def healthy(path: str) -> bool:
@@ -113,23 +117,36 @@ def healthy(path: str) -> bool:
                 counts.append(watcher.round().commands)
     goal, name = 30 + 10 * HEALTHY_QUEUES, f"{HEALTHY_QUEUES} healthy queues"
     kept = at_most(f"a usual round of {name}", statistics.median(counts), goal, "commands")
+    kept &= announced(watcher.view.expected_commands, statistics.mean(counts))
     mean = f"the mean, with the {max(counts):,} of the round that examines all"
     return kept & at_most(mean, statistics.mean(counts), goal, "commands")
 
 
 def weeks(_path: str, seeds: int = SEEDS) -> bool:
-    """Score the alarms of generated weeks, with seeds that the rules were not tuned on."""
-    kept = True
+    """Score the alerts of generated weeks, with seeds that the rules were not tuned on."""
+    kept, all_scores = True, []
     for application in APPLICATIONS:
-        figures = score.figures(score.trials(application, range(FIRST_SEED, FIRST_SEED + seeds)))
+        scores = score.trials(application, range(FIRST_SEED, FIRST_SEED + seeds))
+        all_scores += scores
+        figures = score.figures(scores)
         print(f"watch: {application}: {figures.digest_entries_a_day:.1f} lines of digest a day")
-        kept &= at_most("false alarms in the first week", figures.first_week, 1, "")
-        kept &= at_most("false alarms in a later week", figures.later_weeks, 1, "")
-        kept &= at_least("told, of those that harm 20 jobs", figures.told_percent, 95, "%")
+        kept &= at_most("false alerts in the first week", figures.first_week, 1, "")
+        kept &= at_most("false alerts in a later week", figures.later_weeks, 1, "")
+        kept &= at_least("reported, of those that affect 20 jobs", figures.told_percent, 95, "%")
         kept &= at_most("median delay where all stops or fails", figures.total_delay, 5, "min")
-        kept &= at_most("median delay of the others", figures.other_delay, 30, "min")
-        kept &= at_most("alarms for 100 incidents", 100 * figures.alarms_each, 110, "")
-    return kept
+        kept &= at_most("median delay of other sudden incidents", figures.other_delay, 30, "min")
+        kept &= at_most("alerts for 100 incidents", 100 * figures.alarms_each, 110, "")
+    for kind, (reported, occurred) in score.reported_by_kind(all_scores).items():
+        name = f"{kind}: {reported} of {occurred} reported"
+        kept &= at_least(name, 100 * reported / occurred, 90, "%")
+    early = sum(incident.ends_early for trial in all_scores for incident in trial.incidents)
+    return kept & at_most("alerts resolved while their job name still failed", early, 0, "")
+
+
+def announced(estimate: float, measured: float) -> bool:
+    """Compare the load that `watch` prints at its start with the measured one."""
+    name = f"the announced load ({estimate:,.0f} commands) against the measured ({measured:,.0f})"
+    return at_most(name, max(estimate / measured, measured / estimate), 1.5, "x")
 
 
 def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
@@ -139,16 +156,21 @@ def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
     def count(view: View) -> None:
         assert not [notice for notice in view.told if notice.kind != "digest"], view.told
         totals.append((view.commands, BoundedSocket.replies))
+        if action := DEPLOYMENTS.get(len(totals)):
+            print(action, file=app.stdin, flush=True)
+            app.stdout.readline()
         if len(totals) > TURN_ROUNDS:
             stop.set()
 
-    with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
+    with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, app):
         watcher.run(stop, count)
     name = f"{len(watcher.view.queues)} busy queues"
     counts = [commands for commands, _total in totals[1:]]
-    with_polls = (totals[-1][1] - totals[0][1]) / TURN_ROUNDS
-    print(f"watch: {name}: {with_polls:.0f} commands a round on average, with all reads between")
-    return at_most(f"a usual round of {name}", statistics.median(counts), 200, "commands")
+    mean = (totals[-1][1] - totals[0][1]) / TURN_ROUNDS
+    print(f"watch: {name}: the most expensive checks: {sorted(counts)[-8:]}")
+    kept = at_most(f"a usual check of {name}", statistics.median(counts), 200, "commands")
+    kept &= at_most("the mean, with deployments and the reads between", mean, 300, "commands")
+    return kept & announced(watcher.view.expected_commands, mean)
 
 
 def busy(path: str) -> bool:
@@ -235,7 +257,7 @@ def memory(path: str) -> bool:
         receiver.status, peaks = 500, []
         options = ("--notify", f"json://{receiver.place}", "--repeat", "1ms")
         with command(server, *options) as (watch, page):
-            failures = (line for line in watch.stderr if "is tried again" in line)
+            failures = (line for line in watch.stderr if "is retried" in line)
             for _failure in itertools.islice(failures, ROUNDS_OF_MANY_QUEUES):
                 visit(page)
                 peaks.append(megabytes(watch.pid))

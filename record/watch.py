@@ -31,10 +31,10 @@ DEPARTURES = {
     "only-scheduler": ("jobs.name_failing", "scheduler invoices"),
     "scheduler-removed": ("schedulers.gone", "digest"),
     "producer-stops": None,
-    "three-times-as-long": ("queue.backlog", "waiting, the next for"),
+    "three-times-as-long": ("queue.backlog", "waiting, the oldest for"),
     "tenant": None,
     "crash-loop": ("workers.crashing", "in the middle of jobs"),
-    "outage": ("jobs.failing", "failed for good"),
+    "outage": ("jobs.failing", "failed after all attempts"),
 }
 """By queue: the id of its alarm and words of its evidence; None if it must raise none."""
 

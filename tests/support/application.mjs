@@ -1,7 +1,9 @@
-// A small team's healthy application, with fifteen queues and about 400 jobs a minute:
+// A small team's healthy application, with sixteen queues and about 400 jobs a minute:
 // `node application.mjs PORT`. It needs two expectations: dead-letters:workers=none and
-// thumbnails:workers=on-demand. Prints a line once everything runs.
+// thumbnails:workers=on-demand. Prints a line once everything runs. The lines `stop` and `start` on
+// stdin are the two halves of a deployment that replaces all workers; each is echoed when it is done.
 import { createRequire } from 'node:module';
+import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
 
 const { FlowProducer, Queue, Worker } = createRequire(new URL('../../examples/bullmq/package.json', import.meta.url))('bullmq');
@@ -11,8 +13,25 @@ const MINUTE = 60 * SECOND;
 const KEPT = { removeOnComplete: 100, removeOnFail: 500 };
 
 const open = (name, options = KEPT) => new Queue(name, { connection, defaultJobOptions: options });
-const work = (name, processor, options = {}) => new Worker(name, processor, { connection, ...options });
 const pick = (...choices) => choices[Math.floor(Math.random() * choices.length)];
+
+const services = new Set();
+
+function work(name, processor, options = {}, onFailed = () => {}) {
+  let worker;
+  const service = {
+    start: () => (worker ??= new Worker(name, processor, { connection, ...options }).on('failed', onFailed)),
+    stop() {
+      const closing = worker?.close();
+      worker = undefined;
+      return closing;
+    },
+    close: () => services.delete(service) && service.stop(),
+  };
+  services.add(service);
+  service.start();
+  return service;
+}
 
 // A processor that takes about so long, and fails a share of its attempts.
 const taking = (milliseconds, failing = 0) => async () => {
@@ -49,7 +68,7 @@ regularly(2 * MINUTE, 4 * MINUTE, async () => {
 });
 
 const webhooks = open('webhooks');
-work('webhooks', taking(200, 0.1), { concurrency: 5 }).on('failed', () => deadLetters.add('webhook', {}));
+work('webhooks', taking(200, 0.1), { concurrency: 5 }, () => deadLetters.add('webhook', {}));
 atRandom(2 * SECOND, () => webhooks.add('deliver', {}));
 
 const payments = open('payments', { ...KEPT, attempts: 3, backoff: { type: 'exponential', delay: 2 * SECOND } });
@@ -90,7 +109,7 @@ work('orders', taking(200));
 work('order-parts', taking(2 * SECOND), { concurrency: 3 });
 atRandom(15 * SECOND, () => flows.add(step('orders', [1, 2, 3].map(() => step('order-parts')))));
 
-for (const tenant of ['acme', 'beta', 'coda']) {
+for (const tenant of ['acme', 'beta', 'coda', 'dune']) {
   const sync = open(`sync-${tenant}`);
   work(`sync-${tenant}`, taking(300, 0.01), { concurrency: 2 });
   atRandom(1.5 * SECOND, () => sync.add('sync', {}));
@@ -104,3 +123,7 @@ await cron.upsertJobScheduler('nightly', { pattern: '0 3 * * *' });
 
 await sleep(SECOND);
 console.log('ready');
+for await (const line of createInterface({ input: process.stdin })) {
+  for (const service of services) service[line]();
+  console.log(line);
+}

@@ -41,8 +41,13 @@ def sturdis(
 
 
 def with_sturdis() -> dict[str, str]:
-    """Return an environment in which a shell finds `sturdis`."""
-    return {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    """Return an environment in which a shell finds `sturdis`, without its optional extras."""
+    modules = (str(Path(__file__).with_name("default_install")), os.environ.get("PYTHONPATH"))
+    return {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": os.pathsep.join(filter(None, modules)),
+    }
 
 
 def type_line(line: str) -> str:

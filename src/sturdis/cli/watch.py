@@ -30,6 +30,7 @@ from sturdis.cli.shared.targets import TargetCommand
 from sturdis.cli.shared.urls import heartbeat_url, urls
 from sturdis.errors import CHECK_FAILED, OK, UsageError
 from sturdis.text.invocation import sturdis
+from sturdis.text.units import counted
 
 if TYPE_CHECKING:
     from sturdis.health.watch.notify.dispatch import Deployment
@@ -258,9 +259,9 @@ def _silence(output: Output, seconds: float, candidates: Sequence[Path]) -> int:
     if output.json:
         output.value({"silenced_until": shown_time(until) if seconds else None})
     elif seconds:
-        output.text(f"silenced until {shown_time(until)}; what is still wrong is told then")
+        output.text(f"Alerts are muted until {shown_time(until)}. Open alerts are sent then.")
     else:
-        output.text("not silenced any more; the next round tells what is still wrong")
+        output.text("Alerts are unmuted. Open alerts are sent at the next check.")
     return OK
 
 
@@ -272,7 +273,7 @@ def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) ->
     from sturdis.health.watch.page.server import PASSWORD_VARIABLE, Page
 
     with Page(watcher, *listen, os.environ.get(PASSWORD_VARIABLE)) as page:
-        output.aside(f"the page is at {page.url}, and the metrics are at {page.url}metrics")
+        output.aside(f"The dashboard is at {page.url} and the metrics are at {page.url}metrics")
         yield
 
 
@@ -308,7 +309,7 @@ class _Printer:
         self._output, self._accepted, self._has_shown_cost = output, accepted, False
         view = watcher.view
         output.aside(
-            f"watching {view.target} every {view.every:g}s; state in {watcher.folder.path}"
+            f"Watching {view.target} every {view.every:g}s. State directory: {watcher.folder.path}"
         )
 
     def show(self, view: "View") -> None:
@@ -317,13 +318,14 @@ class _Printer:
         output = self._output
         if not self._has_shown_cost and (view.memory or view.queues):
             self._has_shown_cost = True
-            a_day = float(f"{view.commands * 86_400 / view.every:.2g}")
+            a_day = float(f"{view.expected_commands * 86_400 / view.every:.2g}")
             output.aside(
-                f"{len(view.queues):,} queues; a round sends about {view.commands:,} commands, "
-                f"which is about {a_day:,.0f} commands a day"
+                f"Found {counted(len(view.queues), 'queue')}. Estimated load: about "
+                f"{view.expected_commands:,} commands per check, or {a_day:,.0f} commands a day. "
+                "Checks send more while a queue has a problem."
             )
             for reason in view.unseen:
-                output.aside(f"unseen: {reason}")
+                output.aside(f"Could not be checked: {reason}")
             if view.coverage and view.coverage.is_complete:
                 queues = [snapshot.queue for snapshot in view.snapshots]
                 for warning in misspelled_queues(self._accepted, queues):

@@ -208,6 +208,8 @@ class KeySample(Struct, frozen=True):
     examples: Sequence[str]
     other_bytes: int = 0
     """Size of all other keys, estimated likewise."""
+    dataset_bytes: int | None = None
+    """The server's used_memory_dataset at the time, if the sample is kept for later checks."""
 
 
 class Features(Struct, frozen=True):

@@ -1,11 +1,18 @@
 """A queue with made-up events and a made-up clock, under the real rules and tracking."""
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.facts import (
+    Client,
+    QueueSample,
+    QueueSamples,
+    ServerActivity,
+    Standstill,
+)
 from sturdis.health.doctor.history import History
 from sturdis.health.watch.judge import rules, tracking
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.tally import Record, Tally
+from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import formats
 from sturdis.model.bullmq import expectations
 from sturdis.model.bullmq.coverage import Coverage
@@ -23,6 +30,7 @@ SEVERITIES = {
     "workers.none": Severity.CRITICAL,
     "jobs.failing": Severity.CRITICAL,
     "queue.paused": Severity.MINOR,
+    "queue.limited": Severity.MINOR,
 }
 
 
@@ -35,11 +43,13 @@ class Story:
         self.expected = expectations.parse(statements)
         self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
         self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
+        self.errors, self.limited_seconds = {}, 0
 
     def event(self, kind, job, **fields):
         fields = {name.encode(): text.encode() for name, text in {"event": kind, **fields}.items()}
         event = Event(f"{round(1000 * self.now)}-0", kind, job.encode(), fields)
         self.tally.count([event], {}, room=10_000)
+        self.tally.see_errors({job: self.errors[job] for job in self.tally.unexplained_retries()})
 
     def add(self, name="mail", job=None):
         self.added += 1
@@ -47,10 +57,17 @@ class Story:
         self.event("added", self.waiting[-1], name=name)
         self.event("waiting", self.waiting[-1])
 
+    def add_delayed(self, seconds):
+        self.added += 1
+        self.delayed += 1
+        self.event("added", str(self.added), name="mail")
+        self.event("delayed", str(self.added), delay=str(round(1000 * (self.now + seconds))))
+
     def work(self, end="completed", seconds=0.0, error="timed out"):
         job = self.waiting.pop(0)
         self.event("active", job)
         self.now += seconds
+        self.errors[job] = error
         self.event(end, job, failedReason=error)
         self.failed += end == "failed"
         self.delayed += end == "delayed"
@@ -85,12 +102,19 @@ class Story:
         self.now += self.every if after is None else after
         counts = {"waiting": len(self.waiting), "delayed": self.delayed, "failed": self.failed}
         is_paused = "queue.paused" in of_doctor
-        sample = QueueSample(MAILS, counts, is_paused=is_paused, next_jobs=(*self.waiting[:1],))
+        sample = QueueSample(
+            MAILS,
+            counts,
+            is_paused=is_paused,
+            is_limited=self.limited_seconds > 0,
+            next_jobs=(*self.waiting[:1],),
+        )
         worker = Client(
             "h:1", MAILS.worker_names[0], 0, "bzpopmin", "b", "", 0, age=self.worker_age
         )
         clients = [] if "workers.none" in of_doctor else [worker]
-        queues = [QueueSamples(sample, sample, history=History())]
+        standstill = Standstill(limited=self.limited_seconds or None)
+        queues = [QueueSamples(sample, sample, standstill=standstill, history=History())]
         findings = [
             Diagnosis(
                 name,

@@ -1,18 +1,18 @@
 """What the end of a problem says is left."""
 
 import pytest
-from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import QueueSample, QueueSamples, ServerActivity
 from sturdis.health.doctor.history import History
-from sturdis.health.watch.activity import JobFigures, QueueActivity
+from sturdis.health.watch.activity import AffectedJobs, JobFigures, QueueActivity
 from sturdis.health.watch.judge.resolution import DROPPED, FAILED_LEFT, REMOVED
 from sturdis.health.watch.judge.tracking import advance
 from sturdis.health.watch.rounds import Round
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -33,27 +33,39 @@ def ends(name, *rounds):
 
 
 def observed(at, finding, *, is_found=False, kept=0, waiting=0, stalled=0, **recent):
-    finding = replace(finding, job_names=recent.pop("names", ()))
+    affected = [AffectedJobs(30, at, name, ("bug",)) for name in recent.pop("names", ())]
     unlocked = frozenset(map(str, range(stalled)))
     sample = QueueSample(MAILS, counts={"failed": kept, "waiting": waiting}, unlocked=unlocked)
     master = ServerActivity(2.0, {}, {}, queues=[QueueSamples(sample, sample, history=History())])
     activity = QueueActivity(recent=JobFigures(**recent))
     diagnoses = Diagnoses("", [finding] * is_found, [], coverage=Coverage())
-    return Round(at, at, diagnoses, [master], {str(MAILS): activity})
+    return Round(
+        at, at, diagnoses, [master], {str(MAILS): activity}, affected={str(MAILS): affected}
+    )
 
 
 def test_failed_jobs_are_counted_with_a_retry_command():
-    outage = [FOUND | {"kept": 200, "failed": 200}, FOUND | {"kept": 247, "failed": 47}]
+    outage = [
+        FOUND | {"kept": 200, "failed": 200},
+        FOUND | {"kept": 247, "failed": 47, "names": [""]},
+    ]
     (end,) = ends("jobs.failing", *outage, {"kept": 247, "completed": 300}, {"kept": 247}).values()
     assert (end.ending, end.note) == (FAILED_LEFT, "The queue has 247 failed jobs.")
-    assert end.retry.startswith("sturdis queues retry bull:mails    ")
+    assert end.values()["retry"].startswith(
+        "sturdis queues retry bull:mails --signature bug --failed-after 1970-01-01T00:00:29Z "
+        "--failed-before 1970-01-01T00:02:01Z    "
+    )
 
 
-def test_retry_excludes_old_failures():
+def test_jobs_that_happen_to_fail_during_a_backlog_are_listed_but_not_retried():
     outage = [FOUND | {"kept": 5_000}, FOUND | {"kept": 5_030, "failed": 30}]
     (end,) = ends("queue.backlog", *outage, {"kept": 5_030}, {"kept": 5_030}).values()
-    assert "at least 30 failed meanwhile" in end.note
-    assert " --since 2h    " in end.retry
+    assert "At least 30 of them failed during the incident" in end.note
+    (command,) = commands_in(end.retry)
+    assert command == (
+        "sturdis queues find bull:mails --state failed --failed-after 1970-01-01T00:00:59Z "
+        "--failed-before 1970-01-01T00:04:01Z"
+    )
 
 
 def test_old_failures_do_not_affect_another_resolution():
@@ -96,17 +108,17 @@ def test_a_backlog_that_was_mostly_removed_is_not_called_resolved(removed, endin
     (end,) = ends("queue.backlog", FOUND, FOUND, {"removed": removed, "completed": 50}, {}).values()
     assert (end.ending, end.note) == (
         ending,
-        f"A client removed {removed} unfinished jobs meanwhile.",
+        f"A client removed {removed} unfinished jobs during the incident.",
     )
 
 
 @pytest.mark.parametrize(
     ("later_names", "options"),
-    [(("crm",), [" --name crm"]), (("tax",), [" --name crm", " --name tax"]), ((), [""])],
+    [(("crm",), [" --name crm"]), (("tax",), [" --name crm", " --name tax"]), (("",), [""])],
 )
 def test_retry_covers_exactly_the_failed_job_names(later_names, options):
-    failing = FOUND | {"kept": 9, "names": ("crm",)}
+    failing = FOUND | {"kept": 9, "failed": 3, "names": ("crm",)}
     rounds = failing, failing, failing | {"names": later_names}, {"kept": 9}, {"kept": 9}
     (end,) = ends("jobs.name_failing", *rounds).values()
-    commands = [line.partition("    ")[0] for line in end.retry.splitlines()]
-    assert commands == [f"sturdis queues retry bull:mails{option} --since 2h" for option in options]
+    *retries, _show = (command.partition(" --failed")[0] for command in commands_in(end.retry))
+    assert retries == [f"sturdis queues retry bull:mails{name} --signature bug" for name in options]

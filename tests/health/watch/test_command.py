@@ -29,7 +29,7 @@ def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
         sturdis("watch", url_of(server), "--silence", "0s")
         last = sturdis(*once, "--ignore", "jobs.lots")
     (message,) = map(json.loads, team.bodies)
-    assert message["text"].startswith("[shop] bull:mails: jobs are waiting")
+    assert message["text"].startswith("[shop] mails: jobs are waiting")
     assert 'did you mean "jobs.lost"?' in last.stderr
     assert last.stdout.startswith("[shop] bull:mails: jobs are waiting")
     assert message["text"].endswith("\nhttps://watch.example/")

@@ -144,7 +144,9 @@ def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     with watching(link, tmp_path) as watcher:
         notices = [notice for _round in range(3) for notice in watcher.round().told]
     problem, end = (notice for notice in notices if notice.finding.queue)
-    assert "60 in a row failed for good, then 9 jobs completed" in problem.finding.seen
+    assert problem.finding.seen.endswith(
+        "60 jobs in a row failed after all attempts. 9 jobs have completed since"
+    )
     assert (problem.kind, end.ending) == ("problem", "Over, but jobs may be lost")
 
 
@@ -167,7 +169,7 @@ def test_a_digest_is_sent_once_a_day_unless_it_is_empty_or_off(
     with watching(link, tmp_path, *ignore) as watcher:
         told = [notice for _round in range(2) for notice in watcher.round().told]
     seen = [notice.finding.seen for notice in told if notice.kind == "digest"]
-    assert seen == ["bull:mails: 2 of 10 that finished (2 named reset)"] * entries
+    assert seen == ["bull:mails: 2 of 10 finished jobs (2 named reset)"] * entries
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import json
 import os
 import ssl
+from random import Random
 
 import pytest
 from msgspec.structs import replace
@@ -65,7 +66,7 @@ def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
         assert not destination.send(Message("server", notices))
     posts = [json.loads(body)["text"] for body in mattermost.bodies]
     assert len(posts) <= MAX_POSTS
-    assert "Do: `sturdis queues resume a_b`\n" in posts[0]
+    assert "Fix:\n  `sturdis queues resume a_b`\n" in posts[0]
     assert "risk 19\n" in "".join(posts)
 
 
@@ -172,7 +173,7 @@ def test_test_message_also_tries_the_heartbeat(answer, status):
         check.answer = answer
         done = sturdis("watch", "--test", "--heartbeat", check.url)
     assert (done.returncode, check.beats) == (status, 1)
-    assert ("reached no check" in done.stdout) is bool(status)
+    assert ("did not record the ping" in done.stdout) is bool(status)
 
 
 def test_a_misspelled_option_is_named_and_its_value_is_not():
@@ -180,3 +181,29 @@ def test_a_misspelled_option_is_named_and_its_value_is_not():
     assert "--notfy" in answer.stderr.splitlines()[0]
     assert "did you mean --notify?" in answer.stderr
     assert "s3cret" not in answer.stderr
+
+
+@LOADS_APPRISE
+@pytest.mark.parametrize("seed", range(8))
+def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):
+    random = Random(seed)  # noqa: S311  no secret
+    words = ["[id]", "a_b", "*", "_x_", "@everyone", "`", "(a)", "~~", "😀", "mails", "\\", "|"]
+
+    def text(most_words):
+        return " ".join(random.choices(words, k=random.randint(1, most_words)))
+
+    command = f"sturdis queues retry mails --name {'n' * random.randint(1, 300)} --signature 1"
+    findings = [
+        replace(STUCK, id=f"id.{n}", what=text(9), seen=text(90 << n % 4), do=f"run:\n  {command}")
+        for n in range(random.randint(4, 20))
+    ]
+    notices = [Notice(("problem", "digest")[seed % 2], 2, finding) for finding in findings]
+    with hook() as discord:
+        destination = Destination(f"discord://{'1' * 18}/{'t' * 64}", "URL")
+        plugin = destination._service[0]  # noqa: SLF001  no URL can name its host
+        plugin.notify_url = f"http://{discord.place}"
+        assert not destination.send(Message("server", notices, "shop", "https://watch.example/"))
+    posts = [json.loads(body)["content"] for body in discord.bodies]
+    assert max(len(post.encode("utf-16-le")) // 2 for post in posts) <= 2000
+    assert all(f"[{finding.id}]" in "".join(posts) for finding in findings)
+    assert all(post.count("sturdis queues") == post.count(command) for post in posts)

@@ -236,3 +236,61 @@ def test_doctor_decides_where_events_were_missed():
         story.tally.miss_events(story.now)
         told = story.round(ALL_FAIL)
     assert told == [("problem", ALL_FAIL)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("error", ["timed out", "a bug"])
+@pytest.mark.parametrize(
+    ("every", "jobs", "rounds"), [(1, 200, 40), (60, 100, 150), (HOUR, 100, 96)]
+)
+@pytest.mark.parametrize("usual", [0.005, 0.02, 0.08])
+def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, error):
+    story = Story(every=every)
+    assert story.steadily(1500 // jobs, jobs, at_random(usual)) == []
+    for step in range(rounds):
+        share = usual * (0.6 / usual) ** (step / rounds)
+        if story.steadily(1, jobs, at_random(share, step), error):
+            break
+        story.restart()
+    assert share < max(0.2, 7 * usual)
+    assert story.tally.record.names["mail"].usual_share < 2.5 * usual + 0.01
+
+
+@pytest.mark.parametrize("end", ["failed", "delayed"])
+@pytest.mark.parametrize("has_run_before", [False, True])
+@pytest.mark.parametrize(("batch", "pause"), [(2, 1), (25, 15), (200, 60)])
+def test_a_broken_name_is_one_incident_until_it_succeeds(batch, pause, has_run_before, end):
+    story = Story()
+    for _job in range(30 * has_run_before):
+        story.run("invoice")
+    story.steadily(20)
+    for _batch in range(120 // pause):
+        for _job in range(batch):
+            story.run("invoice", end, error="a bug")
+        story.quietly(2)
+        story.steadily(pause)
+        story.restart()
+    (alert,) = story.told
+    assert (alert.kind, alert.finding.job_names) == ("problem", ("invoice",))
+    assert "invoice" in alert.finding.what
+    for _job in range(10):
+        story.run("invoice")
+    assert kinds(story.steadily(3)) == ["resolved"]
+    assert story.told[-1].recovery == "invoice jobs are succeeding again"
+
+
+@pytest.mark.parametrize("end", ["failed", "delayed"])
+def test_the_first_success_of_another_name_resolves_nothing(end):
+    story = Story()
+    for _job in range(60):
+        story.run("invoice", end)
+    assert kinds(story.quietly(8)) == ["problem"]
+    assert "resolved" not in kinds(story.steadily(30))
+
+
+def test_jobs_that_their_processor_postpones_are_not_failing():
+    story = Story()
+    story.steadily(20)
+    for _job in range(100):
+        story.run("export", "delayed", error="")
+    assert story.steadily(30) == []

@@ -23,10 +23,12 @@ def test_every_documented_id_is_known(page, section):
 
 def test_a_misspelled_id_gets_a_suggestion_and_a_pattern_none():
     (warning,) = misspelled_ids(["worker.none:mails", "workers.*", "unseen.archive", "aof.off"])
-    assert warning == '--ignore worker.none:mails names no finding; did you mean "workers.none"?'
+    assert (
+        warning == '--ignore worker.none:mails matches no finding ID; did you mean "workers.none"?'
+    )
 
 
 def test_a_misspelled_queue_gets_a_suggestion():
     rules = ["workers.none:mials", "workers.none:bull:mails", "jobs.lost:m*", "archive"]
     (warning,) = misspelled_queues(rules, [Queue("bull", "mails")])
-    assert warning.endswith('names no queue that exists now; did you mean "mails"?')
+    assert warning.endswith('matches no existing queue; did you mean "mails"?')

@@ -7,16 +7,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.catalog import CATALOG
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.judge.advice import likely, possible
 from sturdis.health.watch import advice
-from sturdis.health.watch.notices import Notice
+from sturdis.health.watch.judge import recovery
+from sturdis.health.watch.notices import DOUBTFUL_ENDS, Notice
 from sturdis.health.watch.notify import incidents
 from sturdis.health.watch.notify.markup import markdown
 from sturdis.health.watch.notify.message import SHORTENED, Message, Priority
+from sturdis.health.watch.rounds import Round
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.precautions import may_empty
 from sturdis.model.report import Severity
+from tests.support.running import commands_in
 
 pytestmark = pytest.mark.pure
 
@@ -35,23 +39,23 @@ def test_message_starts_with_the_problem_and_ends_with_the_link():
     finding = replace(STUCK, seen="bull:mails: 3 jobs wait", since=60)
     message = Message("redis://h:1", [Notice("problem", 120, finding)], "shop", "https://w.example")
     assert message.values()["text"].splitlines() == [
-        "[shop] bull:mails: stuck",
+        "[shop] mails: stuck",
+        "3 jobs wait.",
+        "why",
+        "Fix: do.",
         "Critical since 00:01 UTC [workers.none]",
-        "Seen: 3 jobs wait",
-        "Why: why",
-        "Do: do",
         "https://w.example?queue=bull%3Amails",
     ]
-    assert replace(message, name="").title == "[h:1] bull:mails: stuck"
+    assert replace(message, name="").title == "[h:1] mails: stuck"
 
 
 def test_title_is_the_worst_open_problem():
-    ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK)
-    assert Message("s", ended).title == "[s] bull:mails: Resolved: stuck"
+    ended = Notice("problem", 1, STUCK), Notice("resolved", 2, STUCK, recovery="workers are back")
+    assert Message("s", ended).title == "[s] Resolved: workers are back in mails"
     assert Message("s", ended).priority is Priority.LOW
     other = Notice("problem", 3, in_queue("other"))
-    assert Message("s", [*ended, other]).title.startswith("[s] bull:other: stuck")
-    assert Message("s", [Notice("event", 3, RISK), other]).title.startswith("[s] bull:other")
+    assert Message("s", [*ended, other]).title.startswith("[s] other: stuck")
+    assert Message("s", [Notice("event", 3, RISK), other]).title.startswith("[s] other")
 
 
 def test_note_applies_only_to_its_queue():
@@ -59,20 +63,20 @@ def test_note_applies_only_to_its_queue():
     assert len(Message("server", notices).groups) == 2
 
 
-@pytest.mark.parametrize(("kind", "shown"), [("event", "first 10"), ("problem", "first")])
-def test_message_notes_omitted_commands(kind, shown):
-    findings = (in_queue(f"q{n}", replace(STUCK, do=f"cure q{n}")) for n in range(11))
+@pytest.mark.parametrize("kind", ["event", "problem"])
+def test_ten_queues_get_their_own_commands_and_the_rest_is_counted(kind):
+    findings = (in_queue(f"q{n}", replace(STUCK, do=f"run:\n  sturdis q{n}")) for n in range(11))
     summary = Message("server", [Notice(kind, 9, finding) for finding in findings]).summary()
-    assert f"Do, for the {shown}: cure q0" in summary
-    assert ("cure q9" in summary) is (kind == "event")
+    assert commands_in(summary) == [f"sturdis q{n}" for n in range(10)]
+    assert "for 1 more queue." in summary
 
 
 def test_steps_that_several_queues_share_are_given_once():
-    cures = {"a": "undo it:\nrestore all\nhurry", "b": "undo it:\nrestore all\nor:\nlist\nhurry"}
-    cures["c"] = "undo it:\nrestore c\nhurry"
-    notices = [Notice("event", 9, in_queue(name, replace(STUCK, do=cures[name]))) for name in cures]
-    steps = Message("server", notices).values()["text"].partition("Do: ")[2]
-    assert steps == "undo it:\nrestore all\nor:\nlist\nundo it:\nrestore c\nhurry"
+    fixes = {"a": "undo:\n  all\nhurry", "b": "undo:\n  all\nor:\n  list\nhurry"}
+    fixes["c"] = "undo:\n  c\nhurry"
+    notices = [Notice("event", 9, in_queue(name, replace(STUCK, do=fixes[name]))) for name in fixes]
+    steps = Message("server", notices).values()["text"].partition("Fix: ")[2].rpartition("\n")[0]
+    assert steps == "undo:\n  all\nOr:\n  list\nUndo:\n  c\nHurry."
 
 
 def test_combined_advice_keeps_each_step_with_all_its_commands():
@@ -83,22 +87,24 @@ def test_combined_advice_keeps_each_step_with_all_its_commands():
     )
 
 
-def summary_of(**texts):
-    return Message("server", [Notice("problem", 9, replace(STUCK, **texts))]).summary()
+def summary_of(limit=inf, **texts):
+    return Message("server", [Notice("problem", 9, replace(STUCK, **texts))]).summary(limit)
 
 
 @pytest.mark.parametrize("separator", [". ", "; ", "\n"])
-def test_long_evidence_is_clipped_after_a_whole_fact(separator):
-    assert "12 jobs are waiting …\nWhy:" in summary_of(seen=f"12 jobs are waiting{separator}" * 40)
+def test_long_evidence_is_clipped_only_for_a_service_and_after_a_whole_fact(separator):
+    evidence = f"12 jobs are waiting{separator}" * 90
+    assert summary_of(seen=evidence).count("12 jobs") == 90
+    assert "12 jobs are waiting …\nFix:" in summary_of(600, seen=evidence)
 
 
 @pytest.mark.parametrize("separator", [" ", "\n"])
-def test_a_long_explanation_is_clipped_but_keeps_its_causes(separator):
-    effect, causes = "Jobs wait. " * 90, ("a crash", "a typo")
-    summary = summary_of(why=effect + separator + possible(causes))
-    assert summary.endswith("Jobs wait.\nPossible causes:\n- a crash\n- a typo\nDo: do")
-    summary = summary_of(why=effect + separator + likely(causes[0], causes[1:]))
-    assert summary.endswith("Jobs wait.\nLikely cause: a crash.\nDo: do")
+def test_a_long_explanation_keeps_all_but_its_less_likely_causes(separator):
+    effect, causes = "Jobs wait. " * 90 + separator, ("a crash", "a typo")
+    summary = summary_of(why=effect + possible(causes))
+    assert f"{effect}Possible causes:\n- a crash\n- a typo\nFix: do" in summary
+    summary = summary_of(why=effect + likely(causes[0], causes[1:]))
+    assert f"{effect}Likely cause: a crash.\nFix: do" in summary
 
 
 @pytest.mark.parametrize(
@@ -111,13 +117,13 @@ def test_a_long_explanation_is_clipped_but_keeps_its_causes(separator):
 )
 def test_a_long_step_keeps_its_condition_its_command_and_its_warning(step):
     do = "Check this. " * 25 + step
-    assert summary_of(do=do).endswith(f"Do: {do}")
+    assert f"Fix: {do}" in summary_of(do=do)
 
 
 def test_a_thousand_queues_make_one_short_message():
     notices = [Notice("problem", 9, in_queue(f"q{n}")) for n in range(1000)]
     message = Message("server", [Notice("risk", 9, RISK), *notices])
-    assert message.title.startswith("[server] bull:q0, bull:q1, bull:q2 and 997 more: stuck")
+    assert message.title.startswith("[server] q0, q1, q2 and 997 more: stuck")
     assert len(message.body) < 600
     assert len(message.values()["notices"]) == 1001
 
@@ -127,7 +133,7 @@ def test_a_thousand_queues_make_one_short_message():
 def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems, queues, limit):
     findings = [
         in_queue(
-            f"q{n}-{queue}", replace(WORDY, id=f"id.{n}", seen=f"fäct {n}-{queue}; {WORDY.seen}")
+            f"q{n}-{queue}", replace(WORDY, id=f"id.{n}", seen=f"Fäct {n}-{queue}; {WORDY.seen}")
         )
         for n in range(problems)
         for queue in range(queues)
@@ -138,15 +144,15 @@ def test_advice_is_dropped_before_any_fact_and_that_before_any_headline(problems
     assert len(summary.encode()) <= limit
     has_facts = all(finding.seen.partition(";")[0] in summary for finding in findings)
     has_headlines = all(f"[{finding.id}]" in summary for finding in findings)
-    assert has_facts or (limit < inf and "Do:" not in summary)
-    assert has_headlines or "fäct" not in summary
+    assert has_facts or (limit < inf and "Fix:" not in summary)
+    assert has_headlines or "Fäct" not in summary
     assert has_facts or summary.endswith(SHORTENED)
 
 
 def test_the_title_names_the_other_queues():
     failing = in_queue("payments", replace(STUCK, id="jobs.failing"))
     message = Message("s", [Notice("problem", 9, STUCK), Notice("problem", 9, failing)])
-    assert message.title == "[s] bull:mails: stuck (other news: bull:payments)"
+    assert message.title == "[s] mails: stuck (also: payments)"
 
 
 def test_a_digest_is_short_quiet_and_pages_nobody():
@@ -158,7 +164,7 @@ def test_a_digest_is_short_quiet_and_pages_nobody():
     assert (message.title, message.priority) == ("[s] Daily digest", Priority.LOW)
     *_first, likewise, other_kind = lines = message.summary().splitlines()
     assert (len(lines), likewise.endswith("and 29 more")) == (12, True)
-    assert other_kind.startswith("bull:q49: ")
+    assert other_kind.startswith("q49: ")
     assert not any(map(incidents.of_notice, notices))
 
 
@@ -199,10 +205,33 @@ def test_markdown_has_commands_as_code_and_styles_no_name(text, expected):
 )
 def test_an_event_within_one_minute_has_one_time(at, period):
     message = Message("s", [Notice("event", at, replace(STUCK, since=60))])
-    assert message.summary().startswith(f"Critical, {period} [")
+    assert message.summary().splitlines()[-1].startswith(f"Critical, {period} [")
 
 
 def test_a_shortened_message_points_to_no_page():
     summary = Message("s", [Notice("problem", 9, WORDY)]).summary(limit=200)
-    assert summary.endswith("The output of watch has the rest.")
+    assert summary.endswith("The watcher's output has the full text.")
     assert "page" not in summary
+
+
+@pytest.mark.parametrize("problems", [2, 5, 30])
+def test_every_incident_of_a_message_gets_its_first_step(problems):
+    findings = [
+        in_queue(f"q{n}", replace(WORDY, id=f"id.{n}", do=f"run:\n  sturdis q{n}\n{WORDY.do}"))
+        for n in range(problems)
+    ]
+    message = Message("s", [Notice("problem", 9, finding) for finding in findings])
+    for limit in (inf, 450 * problems):
+        assert commands_in(message.summary(limit)) == [f"sturdis q{n}" for n in range(problems)]
+
+
+def test_no_resolution_repeats_the_headline_of_its_problem():
+    for name in CATALOG:
+        finding = replace(STUCK, id=name, what="the bad news")
+        for doubt, outcome in {"": "", **DOUBTFUL_ENDS}.items():
+            state = recovery.describe(finding, doubt, Round(0, 0, Diagnoses("", (), ())))
+            end = Notice("resolved", 9, finding, doubt, outcome=outcome, recovery=state)
+            message = Message("s", [end])
+            assert "bad news" not in message.body
+            assert message.title.endswith(f": {state} in mails")
+            assert message.title.startswith("[s] Resolved: ") is (not doubt)

@@ -143,7 +143,7 @@ def notes_for_subjects(*rounds):
     ids=["joins", "replaces", "for one round", "flaps", "returns much later"],
 )
 def test_new_subject_of_an_open_finding_is_sent_once(rounds, news):
-    notes = {number: f"New since the last message: {name}." for number, name in news.items()}
+    notes = {number: f"Newly affected: {name}." for number, name in news.items()}
     assert notes_for_subjects(*rounds.split()) == {2: "", **notes}
 
 
@@ -211,3 +211,12 @@ def test_resolution_mentions_open_problem_with_the_same_id():
     assert first.ending == "Over, but another problem is open"
     assert first.note == "Still open: the server has lost data."
     assert "Still open" not in last.note
+
+
+@pytest.mark.parametrize(
+    ("pattern", "alerts"),
+    [("XXxxXXxxXX", [2]), ("XXxxxxxXX", [2, 9]), ("XXxxxxx" * 4 + "xxxxxXX", [2, 9, 35])],
+)
+def test_a_server_problem_that_eases_and_relapses_is_sent_again_ever_more_rarely(pattern, alerts):
+    crowded = Diagnosis("clients", Severity.SERIOUS, "few connections left", "", "", "")
+    assert told(pattern, crowded) == dict.fromkeys(alerts, "problem")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.health.watch.story import DAY, MINUTE, Story
+from tests.health.watch.story import DAY, HOUR, MINUTE, Story
 
 pytestmark = pytest.mark.pure
 
@@ -72,7 +72,7 @@ def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
 @pytest.mark.parametrize(
     ("arriving", "fetched", "seconds", "minutes", "words"),
     [
-        (4, 0, 0, 8, "none is fetched"),
+        (4, 0, 0, 8, "none is being picked up"),
         (4, 2, 0, 15, "too long"),
         (4, 3, 20, 20, "longer than usual"),
         (12, 6, 0, 45, "too long"),
@@ -136,3 +136,60 @@ def test_the_backlog_of_failing_jobs_belongs_to_their_incident():
 def test_an_expected_wait_replaces_the_usual_one(limit, told):
     story = Story(f"mails:maxWait={limit}")
     assert work(story, 60, 12, 6, "queue.backlog") == told
+
+
+@pytest.mark.parametrize("arriving", [0, 4])
+def test_a_rate_limit_of_hours_is_reported_at_once(arriving):
+    story = Story()
+    story.steadily(30)
+    story.limited_seconds = 10 * HOUR
+    story.add()
+    assert work(story, 4, arriving, 0, "queue.limited") == [("problem", "queue.limited")]
+    story.limited_seconds = 0
+    assert work(story, 4, 4, 50) == [("resolved", "queue.limited")]
+
+
+def test_a_short_rate_limit_is_reported_only_if_it_never_ends():
+    story = Story()
+    story.steadily(30)
+    story.limited_seconds = 5 * MINUTE
+    assert work(story, 1, 50, 0) + work(story, 60, 0, 0) == []
+    assert work(story, 15, 0, 0) == [("problem", "queue.backlog")]
+    assert "rate limit" in story.told[0].finding.do
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("growth", "is_reported"), [(1, False), (1.5, True), (1.8, True)])
+def test_a_daily_backlog_that_keeps_getting_longer_is_not_learned(growth, is_reported):
+    story = Story()
+    for day in range(7):
+        rush = round(30 * growth**day)
+        work(story, 20, 1, 1)
+        work(story, rush, 2, 1)
+        work(story, 3, 1, rush)
+        story.now += DAY
+    assert bool(story.told) is is_reported
+
+
+def test_a_gradual_slowdown_is_compared_with_the_time_before_it():
+    story = Story(every=HOUR)
+    for step in range(40):
+        for _job in range(100):
+            story.add()
+            story.work(seconds=1.08**step)
+        story.round(after=0)
+    assert "jobs.slow" in story.unusual
+    assert story.activity.names["mail"].duration < 5
+
+
+@pytest.mark.parametrize(("fetched", "seconds", "cause"), [(0, 1, ["workers.none"]), (2, 3, [])])
+def test_an_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds, cause):
+    story = Story()
+    work(story, 60, 4, 4, seconds=1)
+    usual = story.activity.names["mail"]
+    work(story, 60, 4, fetched, *cause, seconds=seconds)
+    story.restart()
+    work(story, 30, 4, 20, seconds=1)
+    assert [notice.kind for notice in story.told] == ["problem", "resolved"]
+    assert story.activity.names["mail"].wait == pytest.approx(usual.wait, abs=1)
+    assert story.activity.names["mail"].duration == pytest.approx(usual.duration, abs=0.1)

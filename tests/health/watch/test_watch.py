@@ -93,7 +93,7 @@ def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path)
                 ("event", "server.restarted", ""),
                 ("resolved", "server.unreachable", ""),
             ]
-        assert "3 of bull:mails" in watching.view.told[0].finding.seen
+        assert "3 in bull:mails" in watching.view.told[0].finding.seen
 
 
 @pytest.mark.slow
@@ -114,7 +114,7 @@ def test_failover_is_reported_without_a_loss(server, tmp_path):
 
         wait_until(has_failed_over, "the replica is master")
         assert ("event", "server.failover", "") in news(watching)
-        assert watching.view.told[0].finding.what == "there was a failover"
+        assert watching.view.told[0].finding.what == "Redis failed over"
 
 
 @pytest.mark.slow
@@ -184,7 +184,7 @@ def test_message_and_restore_say_to_start_a_stopped_archiver_first(server, tmp_p
         server.call("DEL", "bull:mails:wait")
         assert news(watching) == [("event", "jobs.lost", "mails")]
         first, _heading, restore, *_rest = watching.view.told[0].finding.do.splitlines()
-    assert first.startswith("first start the archiver again")
+    assert first.startswith("first start the backup process")
     assert "If the backup process is stopped, start it" in warnings[0]
     with archives.archiving(server, open_store(store)):
         archives.wait_until_stored(server)
@@ -257,7 +257,7 @@ def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_pat
         (end,) = watching.view.told
     assert end.ending == "Over, but failed jobs are left"
     assert "The queue has 20 failed jobs." in end.note
-    type_line(end.retry.partition("    ")[0] + " --yes")
+    type_line(end.values()["retry"].partition("    ")[0] + " --yes")
     assert (server.call("ZCARD", "bull:mails:failed"), server.call("LLEN", "bull:mails:wait")) == (
         0,
         20,
@@ -286,7 +286,7 @@ def test_the_end_counts_the_jobs_in_backoff_and_its_command_runs_them_all(server
         news(watching)
         app(finish(460, how="moveToFailed(Error('down'), 'token', false)"))
         wait_until(lambda: news(watching) == [("problem", "jobs.retrying", "mails")], "the alarm")
-        assert "attempts > 0" in watching.view.told[0].finding.do
+        assert "queues promote" in commands_in(watching.view.told[0].finding.do)[-1]
         app(add(1) + finish(1))
         assert news(watching, 2) == [("resolved", "jobs.retrying", "mails")]
         (end,) = watching.view.told

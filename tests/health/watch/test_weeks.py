@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.health.watch.weeks.score import TOTAL, figures, trial
+from tests.health.watch.weeks.score import TOTAL, figures, server_trial, trial
 from tests.health.watch.weeks.traffic import START, WEEK
 from tests.health.watch.weeks.watching import watch
 from tests.health.watch.weeks.world import generate
@@ -10,7 +10,9 @@ from tests.health.watch.weeks.world import generate
 pytestmark = [pytest.mark.pure, pytest.mark.slow]
 
 
-@pytest.mark.parametrize(("application", "seed"), [("office", 11), ("shop", 11), ("assistant", 11)])
+@pytest.mark.parametrize(
+    ("application", "seed"), [("office", 11), ("shop", 11), ("assistant", 11), ("bookings", 11)]
+)
 def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
     score = trial(application, seed, weeks=1)
     assert len(score.false_alarms) <= 3, score.false_alarms  # the goal is for the mean of many
@@ -30,3 +32,7 @@ def test_every_job_that_fails_for_good_is_counted_in_a_digest():
     failed = sum(kind == "failed" and at <= end - 1 for at, kind, *_rest in world.events)
     assert sum(int(count.replace(",", "")) for count in counts) == failed > 100
     assert len(counts) <= 8
+
+
+def test_a_server_problem_that_returns_is_reported_once_each_time():
+    assert [len(outage.alarms) for outage in server_trial(11, weeks=30)] == [1] * 60

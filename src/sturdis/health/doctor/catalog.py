@@ -207,10 +207,12 @@ _OF_VERIFY = {
 
 _OF_WATCH = {
     "archiver.lost": Entry(),
+    "jobs.delayed_pileup": Entry(),
     "jobs.lost": Entry(),
     "jobs.name_failing": Entry(Trait.FAILS_JOBS),
     "jobs.not_restored": Entry(),
     "jobs.restored": Entry(),
+    "jobs.slow": Entry(),
     "producer.stopped": Entry(),
     "replica.lost": Entry(),
     "schedulers.gone": Entry(),

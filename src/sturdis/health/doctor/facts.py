@@ -203,6 +203,9 @@ class QueueSamples(Struct, frozen=True):
     """The size in bytes, the name and the job of the largest field of a few jobs."""
     schedulers: Sequence[tuple[Scheduler, str]] = ()
     """The schedulers that are due next, each with the beginning of its jobs' ids."""
+    is_watched: bool = False
+    """Whether `watch` took the samples. It knows which jobs an incident affects, so it suggests
+    the commands that retry or promote them."""
 
     @property
     def queue(self) -> Queue:

@@ -11,7 +11,7 @@ from sturdis.access.bullmq.queues import FoundQueues
 from sturdis.access.bullmq.search import search_queues
 from sturdis.access.redis import budget, client, keyspace
 from sturdis.access.redis.client import Link, ask
-from sturdis.model import providers
+from sturdis.model import providers, replies
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.queues import QueueSnapshot
 from sturdis.model.facts import KeySample, Unseen, not_searched
@@ -81,10 +81,18 @@ def read_keys(
         search.coverage,
     )
     if cache and not isinstance(keys.queues, Unseen):
-        cache.key_sample = keys.sample
+        cache.key_sample = _with_dataset_size(link, keys.sample)
         streams = (queue for queue in keys.queues if queue.events)
         cache.event_bytes = {queue.queue: queue.events_bytes / queue.events for queue in streams}
     return keys
+
+
+def _with_dataset_size(link: Link, sample: KeySample | Unseen) -> KeySample | Unseen:
+    """Note the size of the data, so that later growth is not taken for keys that were missed."""
+    memory = client.info(link, "memory")
+    if isinstance(sample, Unseen) or isinstance(memory, Unseen):
+        return sample
+    return replace(sample, dataset_bytes=replies.number(memory, "used_memory_dataset") or None)
 
 
 def _queues(link: Link, database: FoundQueues) -> Sequence[QueueSnapshot]:

@@ -10,6 +10,9 @@ from msgspec import Struct
 UNNAMED = ""
 """The placeholder name of a job that was deleted before its name could be read."""
 
+ANY_ERROR = ""
+"""Stands for all signatures, in a queue in which no job may fail."""
+
 
 class JobFigures(Struct, frozen=True):
     """Outcome counts and timings of a group of jobs."""
@@ -68,3 +71,17 @@ class QueueActivity(Struct, frozen=True):
     """The failed jobs of the largest current incident or streak."""
     retrying: int | None = None
     """The delayed jobs that were seen to be put back after an attempt; None for Bull."""
+    first_failure: float | None = None
+    """When the first of the `recent` failed jobs failed."""
+
+
+class AffectedJobs(Struct, frozen=True):
+    """Selects the jobs that an incident made fail, among all failed or delayed jobs of a queue."""
+
+    since: float
+    until: float | None = None
+    """The time of the last failure; None: the end of the incident."""
+    name: str = ""
+    """Their job name; empty: any."""
+    signatures: tuple[str, ...] = ()
+    """Their errors, or `ANY_ERROR`; empty if they cannot be told from the usual failures."""

@@ -1,4 +1,4 @@
-"""The daily digest: the jobs that failed for good, and whatever else is unusual but no alarm."""
+"""The daily digest: the jobs that failed, and whatever else is unusual but raised no alert."""
 
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
@@ -82,18 +82,18 @@ class Digest(Struct):
                 break
             worst = sorted(outcomes.names.items(), key=lambda item: -item[1])
             names = [f"{jobs:,} named {printable(name)}" for name, jobs in worst]
-            counts = f"{outcomes.failed:,} of {outcomes.finished:,} that finished"
+            counts = f"{outcomes.failed:,} of {outcomes.finished:,} finished jobs"
             if names:
                 counts += f" ({listed(names, MAX_NAMES_SHOWN)})"
             if outcomes.retried:
-                counts += f"; {outcomes.retried:,} were retried"
+                counts += f". Retried since: {outcomes.retried:,}"
             entry = Diagnosis(
                 "jobs.failed",
                 Severity.MINOR,
-                "jobs failed for good",
+                "jobs failed after all attempts",
                 f"{outcomes.queue}: {counts}",
-                "They have used up their attempts. One that fails after a retry counts again.",
-                f"{queue_task(commands, 'show', outcomes.queue)}    shows the errors of those kept",
+                "A job that fails again after a manual retry is counted twice.",
+                f"list the errors:\n  {queue_task(commands, 'show', outcomes.queue)}",
                 since=self.since,
             )
             entries.append(entry.about(outcomes.queue))

@@ -9,7 +9,9 @@ from msgspec import Struct
 
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import RANKS, RISKS, Diagnosis
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.report import Severity
+from sturdis.text.pasteable import COMMAND_INDENT, advice_steps
 
 Kind = Literal["event", "problem", "reminder", "resolved", "risk", "test", "digest"]
 
@@ -25,24 +27,53 @@ _SYMPTOMS = {
     **dict.fromkeys(ids_with(Trait.FAILS_JOBS), FAILING),
 }
 
-DELETED = "It ended when jobs of the queue were deleted or lost, so it may not be cured."
-NOT_FETCHED = "No job is waiting any more, but no worker was seen to fetch one."
-NOT_COMPLETED = "It is no longer found, but no job was seen to complete since."
-STILL_PAUSED = "No job is waiting any more, but the queue is still paused."
-SETTLED = "The jobs are back, or somebody has accepted their loss."
-LAPSED = "No cure was seen. It has lasted so long that it is now taken to be intended."
-STOPPED = "It has not happened again. What it has deleted is still gone, unless it was restored."
+DELETED = "Jobs in this queue were deleted or lost, so the cause may not be fixed."
+NOT_FETCHED = "No worker was seen picking up a job, so the cause may not be fixed."
+NOT_COMPLETED = "No job has completed since, so the cause may not be fixed."
+STILL_PAUSED = "The queue is still paused."
+SETTLED = "The backup no longer lists these jobs as missing."
+LAPSED = "No recovery was seen. This has lasted so long that it is now treated as intended."
+STOPPED = "Any jobs that were deleted are still missing, unless you have restored them."
 
+# The values of `outcome` in JSON. Programs compare them, so they stay as they were released.
 RESOLVED = "Resolved"
+RESTORED_OR_ACKNOWLEDGED = "Restored or given up"
+ENDED_BY_LOSS = "Ended by a loss of jobs"
+EXPIRED = "No longer watched"
+UNCONFIRMED = "Ended, perhaps without a cure"
+DROPPED = "Over, but jobs may be lost"
+FAILED_LEFT = "Over, but failed jobs are left"
+REMOVED = "Over, but jobs were removed"
+IN_BACKOFF = "Over, but jobs are still in backoff"
+ANOTHER_IS_OPEN = "Over, but another problem is open"
 
 DOUBTFUL_ENDS = {
-    SETTLED: "Restored or given up",
-    DELETED: "Ended by a loss of jobs",
-    LAPSED: "No longer watched",
-    STOPPED: "Over, but jobs may be lost",
-    **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), "Ended, perhaps without a cure"),
+    SETTLED: RESTORED_OR_ACKNOWLEDGED,
+    DELETED: ENDED_BY_LOSS,
+    LAPSED: EXPIRED,
+    STOPPED: DROPPED,
+    **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), UNCONFIRMED),
 }
-"""The label to show instead of "Resolved" when a finding ends without a fix, by its note."""
+"""The outcome of a finding that ends without a fix, by its note."""
+
+_OUTCOMES_OF_STORED_NOTES = {
+    "It ended when jobs of the queue were deleted or lost, so it may not be cured.": ENDED_BY_LOSS,
+    "No job is waiting any more, but no worker was seen to fetch one.": UNCONFIRMED,
+    "Doctor no longer finds it, but no job was seen to complete since.": UNCONFIRMED,
+    "No job is waiting any more, but the queue is still paused.": UNCONFIRMED,
+    "The jobs are back, or somebody has accepted their loss.": RESTORED_OR_ACKNOWLEDGED,
+}
+"""For the resolutions that earlier versions stored without an outcome."""
+
+_LABELS = {
+    RESOLVED: "Resolved",
+    DROPPED: "Resolved, but jobs may be lost",
+    FAILED_LEFT: "Resolved, but failed jobs remain",
+    REMOVED: "Resolved, but jobs were removed",
+    IN_BACKOFF: "Resolved, but jobs are still in backoff",
+    ANOTHER_IS_OPEN: "Partly resolved",
+}
+"""How a message begins for each outcome. Without evidence of a fix, an alert is only closed."""
 
 
 class Notice(Struct, frozen=True):
@@ -59,11 +90,21 @@ class Notice(Struct, frozen=True):
     outcome: str = ""
     """How a finding has ended, in a few words; see `ending`."""
     retry: str = ""
-    """The command that retries the failed jobs left by a resolved finding; may be empty."""
+    """The advice for the jobs that a resolved finding has left behind; may be empty."""
     is_escalation: bool = False
     """Whether the finding was sent before, and is now more urgent or affects more."""
     incident: str = ""
     """The key of the finding that opened its incident, whose explanation may have changed since."""
+    recovery: str = ""
+    """For a resolution, what is true now: `Redis is reachable again`."""
+    queue_state: str = ""
+    """For a resolution, a sentence with the current counts of its queue."""
+
+    @property
+    def resolution_headline(self) -> str:
+        """The headline of a resolution, without its queue."""
+        recovery = self.recovery or f"{self.finding.id} is no longer reported"
+        return f"{_LABELS.get(self.ending, 'Alert closed')}: {recovery}"
 
     @property
     def key(self) -> str:
@@ -72,13 +113,13 @@ class Notice(Struct, frozen=True):
 
     @property
     def ending(self) -> str:
-        """The label of a resolution, such as "Resolved"; empty for other kinds.
+        """The outcome of a resolution, such as "Resolved"; empty for other kinds.
 
         For a notice that was stored without `outcome`, it is derived from the note.
         """
         if self.kind != "resolved":
             return ""
-        return self.outcome or DOUBTFUL_ENDS.get(self.note, RESOLVED)
+        return self.outcome or _OUTCOMES_OF_STORED_NOTES.get(self.note, RESOLVED)
 
     @property
     def needs_attention(self) -> bool:
@@ -105,8 +146,18 @@ class Notice(Struct, frozen=True):
             "note": self.note or None,
             "key": fingerprint(self.key),
             "outcome": self.ending or None,
-            "retry": self.retry or None,
+            "retry": _commands_first(self.retry) or None,
+            "recovery": self.recovery or None,
         }
+
+
+def _commands_first(advice: str) -> str:
+    """Return advice in the released form of `retry`: lines of `COMMAND    what it does`."""
+    lines = []
+    for step in advice_steps(advice):
+        purpose, *commands = step.split(f"\n{COMMAND_INDENT}")
+        lines += [f"{command}    {purpose.removesuffix(':')}" for command in commands] or [step]
+    return "\n".join(lines)
 
 
 def is_problem(finding: Diagnosis) -> bool:
@@ -142,6 +193,13 @@ def key_of(finding: Diagnosis) -> str:
     # Archive findings share one id, and an unrestored loss must not mask a stopped backup.
     variant = finding.what if finding.id == "archive" else finding.kind
     return "\n".join((finding.id, finding.place or finding.node, variant))
+
+
+def short_place(finding: Diagnosis) -> str:
+    """Return a finding's queue as users name it, or else its node; empty for the whole server."""
+    if finding.prefix is None:
+        return finding.place or finding.node
+    return Queue(finding.prefix, finding.queue, finding.db).short
 
 
 def fingerprint(text: str) -> str:

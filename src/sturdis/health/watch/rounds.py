@@ -14,7 +14,7 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.health.doctor.facts import Client, KeyCheck, QueueSamples, ServerActivity
 from sturdis.health.doctor.judge.refusals import STOPS_WRITES
-from sturdis.health.watch.activity import QueueActivity
+from sturdis.health.watch.activity import AffectedJobs, QueueActivity
 from sturdis.model.facts import Unseen
 
 UNREACHABLE = "server.unreachable"
@@ -30,6 +30,9 @@ SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
 
 SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
 """The blind spots that come from sampling, and that a check of all keys removes."""
+
+ESTIMATES = frozenset({"keys.expiry"})
+"""Checks that extrapolate from random keys. On a healthy server they can be inconclusive."""
 
 
 class Round(Struct, frozen=True, dict=True):
@@ -49,6 +52,10 @@ class Round(Struct, frozen=True, dict=True):
     """The symptom and queue of each finding that needs no second round to confirm it."""
     unusual: Sequence[Diagnosis] = ()
     """The findings that belong into the digest."""
+    affected: Mapping[str, Sequence[AffectedJobs]] = {}
+    """The jobs that incidents made fail, by queue."""
+    suspected: Sequence[Diagnosis] = ()
+    """What doctor would call critical in the queues that it did not examine."""
 
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
@@ -77,6 +84,7 @@ class Round(Struct, frozen=True, dict=True):
     @cached_property
     def _blind_spots(self) -> frozenset[str]:
         unseen = (*self.diagnoses.unseen, *self.diagnoses.accepted_unseen)
+        unseen = tuple(fact for fact in unseen if not (fact.ids and ESTIMATES.issuperset(fact.ids)))
         # Numbers are masked, so that the same reason compares equal across rounds.
         spots = {re.sub(r"\d[\d,.]*", "N", fact.reason) for fact in unseen}
         if any(master.after.get("role") == "slave" for master in self.masters):

@@ -23,7 +23,17 @@ from sturdis.health.doctor.run import doctor
 from sturdis.health.watch import digest
 from sturdis.health.watch.activity import QueueActivity
 from sturdis.health.watch.history import Figures, History, Memory, figures_of, memory_of
-from sturdis.health.watch.judge import auto_restores, counters, events, ids, tracking, visibility
+from sturdis.health.watch.judge import (
+    auto_restores,
+    counters,
+    events,
+    ids,
+    outages,
+    safety_net,
+    sampling,
+    tracking,
+    visibility,
+)
 from sturdis.health.watch.notices import Notice, is_alarm, urgency
 from sturdis.health.watch.notify.delivery import Destination, Webhook
 from sturdis.health.watch.notify.dispatch import Deployment, Dispatcher
@@ -31,7 +41,7 @@ from sturdis.health.watch.observe import backup
 from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.observe.gauges import Gauges, gauges_of
 from sturdis.health.watch.observe.observer import Observer
-from sturdis.health.watch.rounds import UNREACHABLE, Round
+from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State, StateFolder, default_folder
 from sturdis.model import ignore, providers
 from sturdis.model.bullmq import expectations
@@ -43,7 +53,6 @@ from sturdis.model.report import Severity
 from sturdis.model.spec import Spec
 from sturdis.model.target import FROM_UP, ClusterRequest, ResolvedTarget, TargetRequest
 from sturdis.text.logs import Logger
-from sturdis.text.redaction import without_passwords
 
 logger = Logger(__name__)
 
@@ -137,6 +146,8 @@ class View(Struct, frozen=True):
     """The entries of the next digest."""
     unalerted: Sequence[Diagnosis] = ()
     """Doctor's critical findings of the last check that have not raised an alert."""
+    expected_commands: int = 0
+    """An estimate of the commands per round on average; 0 until the server has answered."""
 
 
 class Watcher(AbstractContextManager["Watcher"]):
@@ -173,7 +184,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         with ExitStack() as stack:
             self.folder = stack.enter_context(StateFolder(settings.state or default_folder(name)))
             if (state := self.folder.load(name)) is None:
-                warn(f"the state in {self.folder.path} was damaged; open findings are told again")
+                warn(f"the state in {self.folder.path} was damaged; open alerts are sent again")
             self._state = state or State(name)
             self.history = History(self.folder.path / "history.db", self._every)
             is_direct = not isinstance(target, ClusterRequest)
@@ -188,6 +199,8 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._dispatcher = Dispatcher(
             destinations, heartbeat, deployment, folder=self.folder, state=self._state, warn=warn
         )
+        self._critical: list[Diagnosis] = []
+        """Doctor's critical findings, before the rules have decided which raise an alert."""
         self.view = View(name, self._every, deployment=deployment)
 
     @property
@@ -230,6 +243,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         is_delivered = self._dispatcher.deliver()
         tracked = [entry for entry in state.findings.values() if entry.is_open]
         tracked.sort(key=lambda entry: -urgency(entry.finding))
+        commands = BoundedSocket.replies - replies_before
         self.view = View(
             state.target,
             self._every,
@@ -242,7 +256,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             snapshots=[queue.after for queue in round_.queues.values()],
             memory=memory,
             archive=self._archive_view(round_.at, has_news=bool(notices)),
-            commands=BoundedSocket.replies - replies_before,
+            commands=commands,
             told=queued,
             is_delivered=is_delivered,
             coverage=round_.diagnoses.coverage,
@@ -251,6 +265,8 @@ class Watcher(AbstractContextManager["Watcher"]):
             deployment=self._settings.deployment,
             silenced_until=self._dispatcher.silenced_until,
             unusual=self._unusual(),
+            unalerted=self._unalerted(round_, [entry.finding for entry in tracked]),
+            expected_commands=self._expected_commands(round_, commands),
         )
         if is_delivered and not self._dispatcher.beat():
             self.view = replace(self.view, is_heartbeat_lost=True)
@@ -273,11 +289,13 @@ class Watcher(AbstractContextManager["Watcher"]):
             if self.view.at is None and isinstance(error, UsageError | SpecError | FormatError):
                 raise
             unseen = Unseen("nothing could be checked without the server")
-            finding = _unreachable(error, has_answered=bool(self._state.baseline.nodes))
+            finding = outages.unreachable(error, has_answered=bool(self._state.baseline.nodes))
             return Round(began, time.time(), Diagnoses(self._target.name, [finding], [unseen]))
         self._target = self._target.with_user()
         round_ = counters.dated(Round(began, time.time(), diagnoses, masters), self._state.rises)
-        return self._observer.judge(round_, self._target.commands)
+        round_ = self._observer.judge(round_, self._target.commands)
+        self._critical = safety_net.critical(round_, self._critical, diagnoses.found)
+        return round_
 
     def _judge(self, round_: Round) -> tuple[list[Notice], list[Notice]]:
         """Update the state with a round. Return all of its events, and the notices to send."""
@@ -315,7 +333,7 @@ class Watcher(AbstractContextManager["Watcher"]):
             elif finding.id == "keys.flushed" and has_sent_flush:
                 _log_not_sent(finding, "the flush was already reported")
             else:
-                current.append(finding)
+                current.append(outages.with_affected_jobs(finding, state.baseline))
         notified = {subject for old in state.findings.values() for subject in old.notified_subjects}
         tracked = state.findings.items()
         kept = {key: old for key, old in tracked if not self._is_accepted(old.finding)}
@@ -340,6 +358,17 @@ class Watcher(AbstractContextManager["Watcher"]):
         notices = [Notice("digest", round_.at, finding) for finding in self._unusual()]
         state.digest = digest.Digest(round_.at)
         return [] if self._rules.accept((digest.ID,), "", None) else notices
+
+    def _unalerted(self, round_: Round, alerts: Sequence[Diagnosis]) -> list[Diagnosis]:
+        critical = (*self._critical, *round_.suspected) if round_.masters else ()
+        unignored = (finding for finding in critical if not self._is_accepted(finding))
+        return safety_net.without_alert(unignored, alerts)
+
+    def _expected_commands(self, round_: Round, commands: int) -> int:
+        """Estimate the load once, from the first round that reaches the server."""
+        if self.view.expected_commands or not round_.masters:
+            return self.view.expected_commands
+        return sampling.mean_commands(round_, commands)
 
     def _unusual(self) -> list[Diagnosis]:
         entries = self._state.digest.findings(self._target.commands)
@@ -429,23 +458,6 @@ def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target
     return Target(request, name, located.commands, spec, archive, key_files, is_billed, unconfirmed)
 
 
-def _unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
-    do = error.do
-    if has_answered and error.code == "target.unreachable":  # the address is known to be right
-        do = (
-            "it has answered at this address before: see whether it runs and can be reached. If it "
-            "has stopped, its log says why; start it again with the same data"
-        )
-    return Diagnosis(
-        UNREACHABLE,
-        Severity.CRITICAL,
-        "the server cannot be examined",
-        without_passwords(f"{error.what}: {error.why}"),
-        "If its clients cannot use it either, no job is added or processed.",
-        without_passwords(do, keep_users=True),
-    )
-
-
 def send_test(settings: Settings, target: str) -> dict[str, str]:
     """Send a test message to each destination, and a heartbeat.
 
@@ -457,10 +469,10 @@ def send_test(settings: Settings, target: str) -> dict[str, str]:
     finding = Diagnosis(
         "test",
         Severity.MINOR,
-        "messages of sturdis watch arrive here",
-        "somebody ran sturdis watch --test",
-        "This is only a test. The server was not examined.",
-        "nothing",
+        "alerts from Sturdis will arrive here",
+        "this notification was sent with the --test option",
+        "No server was checked.",
+        "",
     )
     message = settings.deployment.message(target, [Notice("test", time.time(), finding)])
     destinations, heartbeat = settings.destinations(), settings.heartbeat_hook()

@@ -1,6 +1,14 @@
 """Applications: for each queue, its concurrency and its lists of jobs."""
 
-from tests.health.watch.weeks.traffic import DAY, HOUR, WEEK, evenings, office_hours
+from tests.health.watch.weeks.traffic import (
+    DAY,
+    HOUR,
+    WEEK,
+    Limiter,
+    evenings,
+    office_hours,
+    with_options,
+)
 
 
 def office(make):
@@ -162,5 +170,38 @@ def assistant(make):
     }
 
 
-APPLICATIONS = {"office": office, "shop": shop, "assistant": assistant}
+def bookings(make):
+    """A booking service whose healthy queues use delays, long backoffs and rate limits."""
+    hours = office_hours
+    hooks = make.with_customer_outages(make.steady("hook", hours(1.5, 0.05), 1), 0.125, 1, HOUR)
+    offers = make.batches("offer", make.every(WEEK, DAY + 16 * HOUR), 400, 0.5)
+    return {
+        "reminders": (2, with_options(make.steady("remind", hours(1), 1, 0.01), delay=3 * HOUR)),
+        "messages": (
+            2,
+            make.steady("confirm", hours(1, 0.05), 1, 0.01),
+            with_options(offers, delay=17 * HOUR),
+        ),
+        "hooks": (
+            4,
+            with_options(make.retried(hooks, 4, flaky=0.03), backoff=30),
+            make.steady("ping", hours(0.3), 0.2),
+        ),
+        "exports": (
+            2,
+            make.steady("preview", hours(1), 2),
+            with_options(make.batches("export", make.every(4 * HOUR), 30, 2), pause=20),
+        ),
+        "calendars": (2, make.batches("sync", make.every(2 * HOUR), 60, 1, 0.02)),
+        "geocoding": (
+            1,
+            make.steady("locate", hours(0.3), 1),
+            make.batches("refresh", make.every(DAY, HOUR), 250, 1),
+        ),
+    }
+
+
+LIMITERS = {"calendars": Limiter(5, 1), "geocoding": Limiter(100, HOUR)}
+
+APPLICATIONS = {"office": office, "shop": shop, "assistant": assistant, "bookings": bookings}
 """The rules were tuned on seeds below 100 of these."""

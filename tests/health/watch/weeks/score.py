@@ -12,9 +12,11 @@ from functools import partial
 from statistics import fmean, median
 from typing import NamedTuple
 
+from sturdis.health.watch.notices import FAILING, symptom_of
+from tests.health.watch.weeks import connections
 from tests.health.watch.weeks.traffic import HOUR, START, WEEK
 from tests.health.watch.weeks.watching import watch
-from tests.health.watch.weeks.world import Incident, generate
+from tests.health.watch.weeks.world import GRADUAL, OF_ONE_NAME, Incident, generate
 
 WEEKS = 4
 
@@ -30,6 +32,8 @@ class Told(NamedTuple):
     """Minutes until its first alarm; None if none came by 15 minutes after its end."""
     alarms: list[str]
     queue: str
+    ends_early: bool = False
+    """Whether an alert on one job name was resolved while that name was still broken."""
 
     @property
     def is_large(self):
@@ -58,7 +62,13 @@ def trial(application, seed, weeks=WEEKS):
         )
         # An alarm that the healthy weeks also have tells no incident.
         anyway = {(at, alarm.id) for at, alarm in false}
-        alarms = alarms_among(watch(troubled, absences, end)[0])
+        notices, _next_digest = watch(troubled, absences, end)
+        alarms = alarms_among(notices)
+        ends = [
+            at
+            for at, notice in notices
+            if notice.kind == "resolved" and symptom_of(notice.finding) == FAILING
+        ]
         for incident in (incident for incident in troubled.incidents if incident.harmed):
             own = [
                 (at, alarm)
@@ -67,8 +77,27 @@ def trial(application, seed, weeks=WEEKS):
             ]
             delay = own[0][0] - incident.start if own and own[0][0] < incident.end + 15 else None
             texts = [f"{at - incident.start:.0f}m: {alarm.what}: {alarm.seen}" for at, alarm in own]
-            incidents.append(Told(incident, delay, texts, queue))
+            has_ended = bool(own) and any(own[0][0] < at < incident.end for at in ends)
+            ends_early = has_ended and incident.kind in OF_ONE_NAME
+            incidents.append(Told(incident, delay, texts, queue, ends_early))
+    incidents += server_trial(f"{application} {seed}", weeks)
     return Score(false_alarms, incidents, entries)
+
+
+def server_trial(seed, weeks):
+    outages = [*connections.outages(seed, weeks)]
+    alarms = alarms_among(connections.watch_server(outages))
+    for outage in outages:
+        delays = [at - outage.start for at, _alarm in alarms if outage.start <= at < outage.end]
+        yield Told(outage, min(delays, default=None), [f"{delay}m" for delay in delays], "")
+
+
+def reported_by_kind(scores):
+    """Return for each kind of incident how many large ones were reported, and how many occurred."""
+    large = [told for score in scores for told in score.incidents if told.is_large]
+    occurred = Counter(told.incident.kind for told in large)
+    reported = Counter(told.incident.kind for told in large if told.delay is not None)
+    return {kind: (reported[kind], occurred[kind]) for kind in sorted(occurred)}
 
 
 class Figures(NamedTuple):
@@ -87,7 +116,9 @@ def figures(scores, weeks=WEEKS):
     large = [told for score in scores for told in score.incidents if told.is_large]
     delays = {True: [], False: []}
     for each in large:
-        delays[each.incident.kind in TOTAL] += [] if each.delay is None else [each.delay]
+        # A gradual incident does no harm at first, so the time since its start says little.
+        if each.delay is not None and each.queue and each.incident.kind not in GRADUAL:
+            delays[each.incident.kind in TOTAL].append(each.delay)
     return Figures(
         by_week[0] / len(scores),
         (by_week.total() - by_week[0]) / len(scores) / max(1, weeks - 1),
@@ -112,8 +143,13 @@ def explain(scores):
             print(f"false, in week {week + 1}: {text}")
         for told in score.incidents:
             by_kind[told.incident.kind, told.is_large].append(told.delay)
-            if told.alarms[1:] or (told.is_large and told.delay is None):
-                print(told.queue, told.incident, *told.alarms, sep="\n    ")
+            if told.alarms[1:] or told.ends_early or (told.is_large and told.delay is None):
+                print(
+                    told.queue + " (ended early)" * told.ends_early,
+                    told.incident,
+                    *told.alarms,
+                    sep="\n    ",
+                )
     for (kind, is_large), all_delays in sorted(by_kind.items()):
         delays = sorted(round(delay) for delay in all_delays if delay is not None)
         print(

@@ -22,6 +22,21 @@ class Job(NamedTuple):
     """Whether its first attempt fails."""
     scheduler: str = ""
     period: int = 0
+    delay: float = 0
+    """Minutes between its being added and its first attempt."""
+    backoff: float = 0.5
+    """Minutes before the second attempt. It doubles with each further one."""
+    pause: float = 0
+    """Minutes for which its processor moves it to `delayed`, without an error."""
+
+
+class Limiter(NamedTuple):
+    jobs: int
+    minutes: float
+
+
+def with_options(jobs, **options):
+    return [job._replace(**options) for job in jobs]
 
 
 def is_workday(at):

@@ -5,14 +5,21 @@ from collections import deque
 from math import ceil
 
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
-from sturdis.health.doctor.facts import Client, QueueSample, QueueSamples, ServerActivity
+from sturdis.health.doctor.facts import (
+    Client,
+    QueueSample,
+    QueueSamples,
+    ServerActivity,
+    Standstill,
+)
 from sturdis.health.doctor.history import History
 from sturdis.health.watch.digest import Digest
 from sturdis.health.watch.judge import rules, sampling, tracking
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.state import State
-from sturdis.health.watch.stats.tally import Record, Tally
+from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import formats
 from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.bullmq.events import Event
@@ -49,7 +56,7 @@ class Server:
         self.waiting, self._delayed, self._active = {}, {}, set()
         self._outcomes, self._failed = deque(maxlen=50), 0
         self._fetched = self._completed = START
-        self.names = {}
+        self.names, self.errors, self._in_backoff = {}, {}, {}
 
     def has_news(self, minute):
         return bisect_right(self._times, minute, self._read) > self._read
@@ -63,6 +70,10 @@ class Server:
                 fields[b"name"] = self.names[job_id.encode()] = detail.encode()
             elif kind == "failed":
                 fields[b"failedReason"] = detail.encode()
+            elif kind == "delayed":
+                due, error = detail
+                fields[b"delay"] = b"%d" % (1000 * seconds(due))
+                self.errors[job_id] = error
             self._apply(at, kind, job_id, job)
             events.append(Event(f"{round(1000 * seconds(at))}-0", kind, job_id.encode(), fields))
         self._read = last
@@ -72,14 +83,17 @@ class Server:
         if kind == "waiting":
             self.waiting[job_id] = job.due
             self._delayed.pop(job_id, None)
+            self._in_backoff.pop(job_id, None)
         elif kind == "active":
             del self.waiting[job_id]
             self._active.add(job_id)
             self._fetched = at
         elif kind != "added":
-            self._active.remove(job_id)
+            self._active.discard(job_id)
             if kind == "delayed":
                 self._delayed[job_id] = at
+                if self.errors[job_id]:
+                    self._in_backoff[job_id] = at
                 return
             self._outcomes.append(kind == "failed")
             self._failed += kind == "failed"
@@ -88,24 +102,35 @@ class Server:
     def has_workers(self, minute):
         return not any(start <= minute < end for start, end in self._world.without_workers)
 
-    def sample(self):
+    def limited_seconds(self, minute):
+        return 60 * self._world.limited_for(minute)
+
+    def sample(self, minute):
         counts = {"waiting": len(self.waiting), "active": len(self._active), "failed": self._failed}
         counts["delayed"] = len(self._delayed)
         for job_id, due in self.waiting.items():
-            return QueueSample(QUEUE, counts, next_jobs=(job_id,), added_ms=1000 * seconds(due))
+            return QueueSample(
+                QUEUE,
+                counts,
+                is_limited=self.limited_seconds(minute) > 0,
+                next_jobs=(job_id,),
+                added_ms=1000 * seconds(due),
+            )
         return QueueSample(QUEUE, counts)
 
     def diagnose(self, minute):
         oldest, findings = next(iter(self.waiting.values()), minute), {}
         if self.waiting and not self.has_workers(minute):
             findings["workers.none"] = Severity.CRITICAL
+        elif self.waiting and self.limited_seconds(minute) >= 600:
+            findings["queue.limited"] = Severity.MINOR
         elif self.waiting and self._active and minute - self._fetched >= 10:
             findings["workers.busy"] = Severity.SERIOUS
         elif len(self.waiting) >= 20 and minute - oldest >= 1:
             findings["queue.backlog"] = Severity.SERIOUS
         if sum(self._outcomes) >= max(3, len(self._outcomes) / 2):
             findings["jobs.failing"] = Severity.CRITICAL
-        if len(self._delayed) >= 3 and self._completed < min(self._delayed.values()) - 1:
+        if len(self._in_backoff) >= 3 and self._completed < min(self._in_backoff.values()) - 1:
             findings["jobs.retrying"] = Severity.SERIOUS
         since = seconds(max(oldest, self._fetched))
         return [
@@ -143,16 +168,24 @@ class Watcher:
             tally.miss_events(now)
             events = events[-EVENTS_LIMIT:]
         tally.count(events, {job: server.names[job] for job in tally.nameless(events)}, room=10_000)
+        tally.see_errors({job: server.errors[job] for job in tally.unexplained_retries()})
+        tally.limited_seconds = server.limited_seconds(minute)
 
     def round(self, minute):
         """Return the notices of a round."""
         server, state, now = self._server, self.state, seconds(minute)
         self._read(minute)
-        sample, has_workers = server.sample(), server.has_workers(minute)
+        sample, has_workers = server.sample(minute), server.has_workers(minute)
         is_examined = any(
             entry.is_open for entry in state.findings.values()
         ) or sampling.is_troubled(sample, self._tally, Expectation(), now, has_workers=has_workers)
-        queues = [QueueSamples(sample, sample, history=History() if is_examined else None)]
+        history = History() if is_examined else None
+        standstill = Standstill(limited=server.limited_seconds(minute) or None)
+        queues = [
+            QueueSamples(
+                sample, sample, standstill=standstill, history=history, is_examined=is_examined
+            )
+        ]
         master = ServerActivity(2.0, {}, {}, clients=[WORKER] * has_workers, queues=queues)
         diagnoses = Diagnoses(
             "", server.diagnose(minute) if is_examined else (), (), coverage=Coverage()

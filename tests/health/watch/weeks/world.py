@@ -1,11 +1,12 @@
 """What becomes of the jobs of a queue under deployments and incidents: a stand-in for BullMQ."""
 
 import heapq
+from bisect import bisect_right
 from collections import Counter
 from dataclasses import dataclass
 from random import Random
 
-from tests.health.watch.weeks.applications import APPLICATIONS
+from tests.health.watch.weeks.applications import APPLICATIONS, LIMITERS
 from tests.health.watch.weeks.traffic import (
     DAY,
     HOUR,
@@ -16,14 +17,24 @@ from tests.health.watch.weeks.traffic import (
     office_hours,
 )
 
-FAILING = {"20% fail": 0.2, "30% fail": 0.3, "all fail": 1, "name fails": 1, "rare job fails": 1}
-SLOWING = ("jobs slower", "workers slower")
-ANYWHERE = ["20% fail", "30% fail", "all fail", "workers gone", "producer gone", *SLOWING]
+OF_ONE_NAME = ("name fails", "name in backoff")
+FAILING = {
+    "20% fail": 0.2,
+    "30% fail": 0.3,
+    "failures creep": 0.6,
+    **dict.fromkeys(("all fail", "rare job fails", *OF_ONE_NAME), 1),
+}
+LONGER_RUNS = ("jobs slower", "durations creep")
+SLOWING = (*LONGER_RUNS, "workers slower", "waits creep")
+STOPPING = ("workers gone", "rate limited")
+GRADUAL = ("failures creep", "durations creep", "waits creep")
+ANYWHERE = [
+    *("20% fail", "30% fail", "all fail", "failures creep", "producer gone", "delayed pile up"),
+    *STOPPING,
+    *SLOWING,
+]
 
 BUG = "TypeError: cannot read properties of undefined"
-
-BACKOFF = 0.5
-"""Minutes before the second attempt. It doubles with each further one."""
 
 
 @dataclass
@@ -35,11 +46,20 @@ class Incident:
     """The only job name that it hits, if any."""
     error: str = ""
     harmed: int = 0
-    """Jobs that failed for good, were never added, or waited 5 minutes more."""
+    """Jobs that failed after all attempts, were never added, or were held for over 5 minutes."""
+
+    def strength(self, at, first, last):
+        """Return `last`, or for a gradual incident a value that grows to it exponentially."""
+        if self.kind not in GRADUAL:
+            return last
+        return first * (last / first) ** ((at - self.start) / (self.end - self.start))
 
 
 def plan_incidents(make, jobs):
-    """Yield an incident for each week. It begins in a minute with jobs, and lasts 2 to 6 hours."""
+    """Yield an incident for each week. It lasts 2 to 6 hours, or up to 4 days if it is gradual.
+
+    A sudden incident begins in a minute with jobs, and a gradual one is at its worst after one.
+    """
     random = make.random
     for week in range(START, make.end, WEEK):
         candidates = [job for job in jobs if week + 2 * HOUR < job.due < week + 6 * DAY]
@@ -53,40 +73,55 @@ def plan_incidents(make, jobs):
             if not run.error:  # otherwise it fails in the healthy weeks too
                 yield Incident(kind, run.due - 1, run.due + 2 * HOUR, name, error)
         elif candidates:
-            kind = random.choice(ANYWHERE + ["name fails"] * 4 * (len(names) > 1))
-            name = random.choice(names[1:]) if kind == "name fails" else ""
+            kind = random.choice(ANYWHERE + [*OF_ONE_NAME] * 3 * (len(names) > 1))
+            name = random.choice(names[1:]) if kind in OF_ONE_NAME else ""
             at = random.choice(
                 sorted({int(job.due) for job in candidates if name in ("", job.name)})
             )
-            yield Incident(kind, at, at + random.randint(2 * HOUR, 6 * HOUR), name, error)
+            end = at + random.randint(2 * HOUR, 6 * HOUR)
+            if kind in GRADUAL:
+                at = max(week + 2 * HOUR, at - random.randint(0, 4 * DAY))
+            yield Incident(kind, at, end, name, error)
 
 
 class World:
     """The events of a queue whose jobs run first in, first out, as (time, kind, job, detail)."""
 
-    def __init__(self, concurrency, jobs, deployments, incidents=()):
+    def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None):
         self.jobs, self.incidents, self.events = jobs, incidents, []
         self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
         gone = [(each.start, each.end) for each in incidents if each.kind == "workers gone"]
         self.without_workers = sorted(deployments + gone)
+        self._limited = [
+            (each.start, each.end) for each in incidents if each.kind == "rate limited"
+        ]
+        self._stops = sorted(self.without_workers + self._limited)
+        self._limiter, self._window_end, self._in_window = limiter, 0, 0
         self._slowdowns = {each.start: self._slowdown(each) for each in incidents}
         self._errors, ready = {}, []
         for number, job in enumerate(jobs):
             hit = self._incident_at(job.due, job.name)
             if hit and hit.kind in ("producer gone", "rare job missed"):
                 hit.harmed += 1
-            else:
-                self.events.append((job.due, "added", number, job.name))
-                ready.append((job.due, number, 1))
+                continue
+            self.events.append((job.due, "added", number, job.name))
+            delay = job.delay
+            if hit and hit.kind == "delayed pile up":
+                hit.harmed += 1
+                delay += 8 * HOUR
+            if delay:
+                self.events.append((job.due, "delayed", number, (job.due + delay, "")))
+            heapq.heappush(ready, (job.due + delay, number, 0 if job.pause else 1))
         free = [0.0] * concurrency
         while ready:
             due, number, attempt = heapq.heappop(ready)
-            started = self._workers_back(max(due + 1 / 30_000, heapq.heappop(free)))
-            ended, is_free = self._run(number, attempt, due, started)
+            started = self._first_chance(max(due + 1 / 30_000, heapq.heappop(free)))
+            is_free, next_attempt = self._run(number, attempt, due, started)
             heapq.heappush(free, is_free)
-            if self.events[-1][1] == "delayed":
-                heapq.heappush(ready, (ended + BACKOFF * 2 ** (attempt - 1), number, attempt + 1))
+            if next_attempt:
+                heapq.heappush(ready, (next_attempt, number, attempt + 1))
         self.events.sort(key=lambda event: event[0])
+        self._limited.sort()
 
     def _slowdown(self, incident):
         """Return the factor that leaves the workers half of the throughput that they need."""
@@ -96,27 +131,36 @@ class World:
         return 2 * self._concurrency * (incident.end - incident.start) / needed
 
     def _run(self, number, attempt, due, started):
-        """Add the events of an attempt; return when it ends, and when its worker is free."""
+        """Add the events of an attempt; return when its worker is free and the next is due."""
         job = self.jobs[number]
+        self.events += [(due, "waiting", number, attempt), (started, "active", number, "")]
         hit = self._incident_at(due, job.name)
-        if hit and hit.kind in ("workers gone", *SLOWING) and attempt == 1:
+        if hit and hit.kind in (*STOPPING, *SLOWING) and attempt == (0 if job.pause else 1):
             hit.harmed += started - due > 5
+        if attempt == 0:
+            self.events.append((started, "delayed", number, (started + job.pause, "")))
+            return started, started + job.pause
         minutes = busy = job.seconds / 60
         hit, error = self._incident_at(started, job.name), job.error
         if hit and hit.kind in SLOWING:
-            busy = min(minutes * self._slowdowns[hit.start], hit.end - started + minutes)
-            minutes = busy if hit.kind == "jobs slower" else minutes
-        elif hit and self._errors.setdefault(
-            number, self._random.random() < FAILING.get(hit.kind, 0)
-        ):
-            error = hit.error
-            hit.harmed += attempt == job.attempts
-        end = "failed" if error else "completed"
+            factor = hit.strength(started, 1, self._slowdowns[hit.start])
+            busy = min(minutes * factor, hit.end - started + minutes)
+            minutes = busy if hit.kind in LONGER_RUNS else minutes
+        elif hit and hit.kind == "name in backoff":
+            error, job = hit.error, job._replace(attempts=10, backoff=HOUR)
+            hit.harmed += attempt == 1
+        elif hit and hit.kind in FAILING:
+            share = hit.strength(started, 0.005, FAILING[hit.kind])
+            if self._errors.setdefault(number, self._random.random() < share):
+                error = hit.error
+                hit.harmed += attempt == job.attempts
+        ended = started + minutes
         if attempt < job.attempts and (error or (job.is_flaky and attempt == 1)):
-            end = "delayed"
-        self.events += [(due, "waiting", number, attempt), (started, "active", number, "")]
-        self.events.append((started + minutes, end, number, error))
-        return started + minutes, started + busy
+            next_attempt = ended + job.backoff * 2 ** (attempt - 1)
+            self.events.append((ended, "delayed", number, (next_attempt, error or USUAL_ERRORS[0])))
+            return started + busy, next_attempt
+        self.events.append((ended, "failed" if error else "completed", number, error))
+        return started + busy, None
 
     def _incident_at(self, at, name):
         for incident in self.incidents:
@@ -124,11 +168,28 @@ class World:
                 return incident
         return None
 
-    def _workers_back(self, at):
-        for start, end in self.without_workers:
+    def _first_chance(self, at):
+        """Return when a job can start, and count it against the rate limit."""
+        limiter = self._limiter
+        if limiter and self._in_window >= limiter.jobs:
+            at = max(at, self._window_end)
+        elif limiter:
+            at = max(at, self._window_end - limiter.minutes)
+        for start, end in self._stops:
             if start <= at < end:
                 at = end
+        if limiter:
+            if at >= self._window_end:
+                self._window_end, self._in_window = at + limiter.minutes, 0
+            self._in_window += 1
+            if self._in_window == limiter.jobs:
+                self._limited.append((at, self._window_end))
         return at
+
+    def limited_for(self, at):
+        """Return the minutes until the rate limit expires; 0 if there is none."""
+        begun = bisect_right(self._limited, (at, at))
+        return max(0, self._limited[begun - 1][1] - at) if begun else 0
 
     def schedulers(self, end):
         """Return the times between which each scheduler exists, with one of its jobs."""
@@ -156,4 +217,6 @@ def generate(application, seed, weeks):
     for name, (concurrency, *lists) in APPLICATIONS[application](make).items():
         jobs = sorted(job for jobs in lists for job in jobs)
         setting = concurrency, jobs, deployments
-        yield name, World(*setting), World(*setting, [*plan_incidents(make, jobs)]), absences
+        healthy = World(*setting, (), LIMITERS.get(name))
+        troubled = World(*setting, [*plan_incidents(make, jobs)], LIMITERS.get(name))
+        yield name, healthy, troubled, absences

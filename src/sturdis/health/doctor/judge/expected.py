@@ -9,7 +9,7 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.facts import QueueSamples, ServerActivity
 from sturdis.health.doctor.history import HOUR, History
-from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, since
+from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, since, steps
 from sturdis.health.doctor.judge.outcomes import failures_of, retry_advice
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue
@@ -181,7 +181,7 @@ def failure_advice(queue: QueueSamples, commands: Commands, *filters: str) -> st
     if not queue.failed_jobs:
         return f"look for the errors in the workers' logs\n{retry}"
     find = queue_task(commands, "find", queue.queue, "--state", "failed", *filters)
-    return f"list the failed jobs with their errors, and fix the cause:\n  {find}\n{retry}"
+    return steps(f"list the failed jobs with their errors, and fix the cause:\n  {find}", retry)
 
 
 def _absent(

@@ -48,6 +48,9 @@ RAISED_COUNTER = 1_000_000
 
 STALLED = "job stalled more than allowable limit"
 
+PUBLISHED_STALL = "job stalled more than maxStalledCount"
+"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
+
 NO_HANDLER = "Missing process handler for job type"
 
 
@@ -208,14 +211,18 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
             "the failed jobs were removed, for example by removeOnFail, so their producer must add "
             "them again. If `queues clean` removed them, restore its file instead"
         )
+    if queue.is_watched:
+        return HOLD_THEIR_IDS if _has_custom_ids(queue) else ""
     retry = f"then retry the failed jobs:\n  {queue_task(commands, 'retry', queue.queue, *filters)}"
     return steps(retry, HOLD_THEIR_IDS if _has_custom_ids(queue) else "")
 
 
-def promote_advice(queue: QueueSamples, commands: Commands) -> str:
-    """Return how to end the backoff of all jobs, and to leave other delayed jobs alone."""
-    promote = queue_task(commands, "promote", queue.queue, "--where", "attempts > 0")
-    return f"then skip the backoff of all jobs that have failed an attempt:\n  {promote}"
+def promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> str:
+    """Return how to end the backoff of the jobs with one error, and of no other delayed jobs."""
+    if queue.is_watched:
+        return ""
+    promote = queue_task(commands, "promote", queue.queue, "--signature", signature)
+    return f"then skip the backoff of the jobs that failed with this error:\n  {promote}"
 
 
 HOLD_THEIR_IDS = "as long as a failed job is stored, adding a job with the same jobId has no effect"
@@ -501,7 +508,7 @@ def _retrying(
         "exponential backoff doubles the delay after each attempt.",
         steps(
             f"inspect the job, and fix the cause of its error:\n  {show}",
-            "" if worst.due is None else promote_advice(queue, commands),
+            "" if worst.due is None else promote_advice(queue, commands, worst.signature),
         ),
         since=since(activity, oldest or None),
         now=True,

@@ -20,7 +20,7 @@ from sturdis.errors import AccessError, TargetError
 from sturdis.health.doctor import twins
 from sturdis.health.doctor.facts import Published, QueueSamples
 from sturdis.health.doctor.history import FEW, HOUR, History
-from sturdis.health.doctor.judge.outcomes import STALLED
+from sturdis.health.doctor.judge.outcomes import PUBLISHED_STALL, STALLED
 from sturdis.health.doctor.observe import history as observe_history
 from sturdis.model import providers
 from sturdis.model.bullmq.failures import FailedJob, failed_job, grouped
@@ -39,9 +39,6 @@ ALL_COMPARED_JOBS, MIN_COMPARED_JOBS, MAX_COMPARED_JOBS = 2_000, 20, 250
 MAX_SUBSCRIPTIONS = SCHEDULERS = 20
 
 GROWING_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
-
-PUBLISHED_STALL = "job stalled more than maxStalledCount"
-"""The error that Bull publishes for a stalled job. The job's hash gets `STALLED` instead."""
 
 
 class Listener(AbstractContextManager["Listener"]):

@@ -306,7 +306,7 @@ def _sample_again(
     while batch := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
         after |= _sample_jobs(link, after, batch)
     samples = [
-        QueueSamples(before[queue], sample, history=histories.get(queue))
+        QueueSamples(before[queue], sample, history=histories.get(queue), is_watched=repeats)
         for queue, sample in after.items()
     ]
     return _explained(link, samples)

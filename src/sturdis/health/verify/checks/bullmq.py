@@ -235,7 +235,8 @@ def _stray(_spec: Spec, facts: ServerFacts) -> Judgement:
         if sample.looked_at >= sample.total:
             return passed(evidence)
         # A sample can miss a few large keys, so compare it with used_memory_dataset.
-        unexplained_bytes = number(facts, "used_memory_dataset") - sample.other_bytes
+        dataset_bytes = sample.dataset_bytes or number(facts, "used_memory_dataset")
+        unexplained_bytes = dataset_bytes - sample.other_bytes
         if percent(unexplained_bytes, limit) <= STRAY_SHARE:
             return passed(evidence)
         return unknown(

@@ -19,6 +19,9 @@ logger = Logger(__name__)
 CALM_ROUNDS = 10
 """Rounds without a rise after which the finding is over."""
 
+CALM_CONNECTION_ROUNDS = 2
+"""The same for rejected connections. Clients retry at once, so an outage has no quiet rounds."""
+
 Rises = dict[str, tuple[int, int]]
 """By the id of its finding: a counter's last value, and for how many rounds it has not risen."""
 
@@ -37,12 +40,18 @@ def dated(round_: Round, rises: Rises) -> Round:
 
     A counter that is seen for the first time may have risen just now.
     """
+    # Without a connection no counter was read, and doctor's finding is about this moment.
+    if not round_.masters:
+        return round_
+
     totals: Counter[str] = Counter()
     for master in round_.masters:
         totals.update(_counts(master))
     for name, count in totals.items():
         previous_count, calm_rounds = rises.get(name, (0, 0))
-        if count > previous_count:
+        # A lower count has risen from zero since a restart.
+        has_restarted = 0 < count < previous_count and len(round_.masters) == 1
+        if count > previous_count or has_restarted:
             rises[name] = (count, 0)
         else:
             rises[name] = (count, calm_rounds + 1)
@@ -55,7 +64,7 @@ def dated(round_: Round, rises: Rises) -> Round:
             # The finding does not rest on a counter, so doctor knows whether it is over.
             if not finding.is_over:
                 current.append(finding)
-        elif calm_rounds >= CALM_ROUNDS:
+        elif calm_rounds >= (CALM_CONNECTION_ROUNDS if finding.id == "clients" else CALM_ROUNDS):
             logger.debug("%s: over, because its counter no longer rises", finding.id)
         elif finding.id == "clients":
             # Doctor treats rejections as past unless they occur within its own two seconds.

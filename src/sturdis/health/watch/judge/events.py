@@ -17,10 +17,10 @@ from sturdis.health.watch.rounds import Round
 from sturdis.model import replies, servers
 from sturdis.model.bullmq.queues import Queue, unfinished
 from sturdis.model.commands import Commands
-from sturdis.model.precautions import BEFORE_A_RESTART
+from sturdis.model.precautions import BEFORE_A_RESTART, RESTORE_FIRST
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import lasting, listed
+from sturdis.text.units import capitalized, lasting, listed
 
 logger = Logger(__name__)
 
@@ -45,7 +45,7 @@ NOTICED_SECONDS = 30
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Limits repeated notifications, such as for a server that crashes in a loop."""
 
-REPEATS = "This keeps happening; after three messages in an hour, only a far larger loss is sent."
+REPEATS = "This is the third such alert in an hour. More are sent only for a much larger loss."
 
 
 class NodeMark(Struct, frozen=True):
@@ -86,6 +86,11 @@ class Baseline(Struct, frozen=True):
     nodes: dict[str, NodeMark] = {}
     queues: dict[str, QueueMark] = {}
 
+    @property
+    def unfinished(self) -> int:
+        """The unfinished jobs of all queues."""
+        return sum(mark.unfinished for mark in self.queues.values())
+
 
 class Event(Struct, frozen=True):
     """Something that happened between two rounds."""
@@ -109,7 +114,9 @@ def compare(
     losses = {name: jobs for name, mark in before.queues.items() if (jobs := _lost(mark, round_))}
     if losses:
         logger.debug("unfinished jobs that are gone without an event: %s", losses)
-    events = [Event(cause) for cause in causes]
+    events = [
+        Event(cause if losses else _without_losses(cause, before, round_)) for cause in causes
+    ]
     if causes and losses:
         # A restart, failover or flush explains all losses, so they become part of that event.
         affected = [before.queues[name].queue for name in losses]
@@ -189,11 +196,11 @@ def _compare_same_process(
         yield Diagnosis(
             FLUSHED,
             Severity.SERIOUS,
-            "a client emptied a database",
-            f"calls of FLUSHALL and FLUSHDB rose from {old.flushes} to {new.flushes}",
-            "That deletes its jobs and schedulers. The clear() of a cache library often does it. "
-            "So does a restore with --replace.",
-            "give caches another server, or deny flushall and flushdb to their user",
+            "a client flushed a database",
+            f"the number of FLUSHALL and FLUSHDB calls rose from {old.flushes} to {new.flushes}",
+            "A flush deletes all jobs and schedulers in the database. Cache libraries often flush "
+            "in clear(), and so does a restore with --replace.",
+            "give your cache its own Redis server, or deny its user FLUSHALL and FLUSHDB",
             since=old.at,
         )
     if new.uptime < old.uptime and not run:  # some services hide the run id
@@ -206,11 +213,11 @@ def _restart(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     return Diagnosis(
         RESTARTED,
         Severity.SERIOUS,
-        "the server restarted",
-        f"it has been up for {lasting(new.uptime)}, after at least {lasting(old.uptime)} before",
-        "Writes that were not on disk are gone, and jobs that were active may run twice.",
-        f"the server's log says why it stopped; {commands.sturdis('verify')}    shows what a "
-        "restart can lose",
+        "Redis restarted",
+        f"the uptime is {lasting(new.uptime)}, and was {lasting(old.uptime)} at the previous check",
+        "Writes that were not yet on disk are lost, and jobs that were active may run twice.",
+        "check the Redis log to see why it stopped\n"
+        f"Check whether a restart can lose jobs:\n  {commands.sturdis('verify')}",
         since=old.at,
     )
 
@@ -220,10 +227,10 @@ def _failover(old: NodeMark, new: NodeMark, commands: Commands) -> Diagnosis:
     return Diagnosis(
         FAILED_OVER,
         Severity.SERIOUS,
-        "there was a failover",
+        "Redis failed over",
         f"a server that has been up for {lasting(new.uptime)} now answers as {role}",
-        "Writes that had not reached the replica are gone, and active jobs may run twice.",
-        f"{commands.sturdis('doctor')}    shows whether the workers have followed",
+        "Writes that had not reached the replica are lost, and active jobs may run twice.",
+        f"check that the workers have reconnected:\n  {commands.sturdis('doctor')}",
         since=old.at,
     )
 
@@ -275,30 +282,39 @@ def _ended(mark: QueueMark, history: History, seconds: float) -> int:
     return ended
 
 
+def _without_losses(cause: Diagnosis, before: Baseline, round_: Round) -> Diagnosis:
+    """Add the job counts before and after an event. They cannot prove that no job was lost."""
+    if not round_.has_all_queues:
+        return cause
+    jobs = sum(unfinished(queue.after.counts) for queue in round_.queues.values())
+    counts = f"Unfinished jobs: {before.unfinished:,} at the previous check, {jobs:,} now"
+    return replace(cause, seen=f"{cause.seen}. {counts}")
+
+
 def _with_losses(cause: Diagnosis, losses: Mapping[str, int], commands: Commands) -> Diagnosis:
     worst = sorted(losses, key=lambda name: -losses[name])
-    names = listed([f"{losses[name]:,} of {name}" for name in worst], 10)
+    names = listed([f"{losses[name]:,} in {name}" for name in worst], 10)
     return replace(
         cause,
         severity=Severity.CRITICAL,
-        what=f"{cause.what}, and jobs are gone",
-        seen=f"{cause.seen}; jobs that were unfinished in the last round are gone: {names}",
+        what=f"{cause.what}, and jobs were lost",
+        seen=f"{cause.seen}. Unfinished jobs lost since the previous check: {names}",
         do=f"{_without_archive(commands)}\n{cause.do}",
     )
 
 
 def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diagnosis:
     name = str(mark.queue)
-    how = "no event says that they ended" if name in round_.queues else "so is the queue"
+    how = "No event shows that they finished" if name in round_.queues else "The queue is gone too"
     fields = (field for master in round_.masters for field in master.after)
     flush = "" if any(field.startswith("cmdstat_") for field in fields) else "FLUSHALL, "
     return Diagnosis(
         LOST,
         Severity.CRITICAL,
-        "jobs are gone",
+        "jobs were lost",
         f"{name}: {'' if jobs == mark.unfinished else 'at least '}{jobs:,} of the "
-        f"{mark.unfinished:,} jobs that were unfinished in the last round are gone, and {how}",
-        f"Jobs vanish in this way by obliterate(), drain(), clean(), {flush}a DEL by hand, or "
+        f"{mark.unfinished:,} jobs that were unfinished at the previous check are gone. {how}",
+        f"Jobs disappear like this after obliterate(), drain(), clean(), {flush}a manual DEL, or "
         "eviction.",
         _without_archive(commands),
         since=mark.at,
@@ -307,8 +323,8 @@ def _loss(mark: QueueMark, jobs: int, round_: Round, commands: Commands) -> Diag
 
 def _without_archive(commands: Commands) -> str:
     return (
-        "restore them from a backup, or have their producers add them again; "
-        f"{commands.sturdis('queues')}    shows what is left\n{BEFORE_A_RESTART}"
+        "restore the jobs from a backup, or add them again. To see what is left, run:\n"
+        f"  {commands.sturdis('queues')}\n{capitalized(RESTORE_FIRST)}"
     )
 
 

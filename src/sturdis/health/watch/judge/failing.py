@@ -8,21 +8,31 @@ schedulers that account for them, or to the whole queue.
 """
 
 from collections.abc import Sequence
+from statistics import multimode
 
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import DAY, HOUR, WITHHELD
+from sturdis.health.doctor.history import FEW, HOUR, WITHHELD
 from sturdis.health.doctor.judge import expected, outcomes
-from sturdis.health.doctor.judge.advice import possible, steps
+from sturdis.health.doctor.judge.advice import jobs_are, possible, sentences, steps
 from sturdis.health.doctor.judge.outcomes import STALLED
-from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
-from sturdis.health.watch.judge.resolution import name_filters
+from sturdis.health.watch.activity import ANY_ERROR, UNNAMED, AffectedJobs
+from sturdis.health.watch.judge import reruns, retrying
+from sturdis.health.watch.judge.queue_context import ALL_JOBS, LAPSE, MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.notices import FAILING
-from sturdis.health.watch.stats.failure_baseline import LIMITS, LONG_STREAK, STREAK, Failing, Runs
-from sturdis.health.watch.stats.tally import OTHER_NAMES, Record
+from sturdis.health.watch.stats.failure_baseline import (
+    LIMITS,
+    LONG_STREAK,
+    MIN_RUNS,
+    STREAK,
+    Failing,
+    Runs,
+)
+from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.stats.tally import OTHER_NAMES
 from sturdis.model.bullmq.failures import grouped
+from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
 from sturdis.text.units import counted, lasting, listed, printable, shortened
@@ -30,9 +40,6 @@ from sturdis.text.units import counted, lasting, listed, printable, shortened
 logger = Logger(__name__)
 
 CRASHING = "workers.crashing"
-
-ALL_JOBS = "its jobs"
-"""The subject of an incident that no one name accounts for."""
 
 MOST = 0.8
 """A name with this share of a queue's failures accounts for them."""
@@ -43,34 +50,50 @@ RARE_SECONDS = 11 * HOUR
 MANY_SCHEDULERS = 5
 """This many schedulers of one job are taken to be the customers', and a few of those may fail."""
 
-LAPSE = 2 * DAY
-"""After this time without a run, or with a share of failures that stays, an incident is dropped."""
-
 PUT_BACK = ("jobs.retrying", "jobs.looping", "jobs.stalling")
 """Doctor's findings on jobs that run again and again without an end."""
+
+LIST_FAILED = "list the failed jobs with their errors, and fix the cause"
 
 Subjects = dict[str, tuple[str, Runs]]
 """The failing schedulers and job names by their description, each with its job name."""
 
 
-def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return the finding if jobs fail. Doctor's findings on failures explain it, or are unusual."""
+def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
+    """Return the findings if jobs fail, which are tracked as one alert.
+
+    Doctor's findings on failures explain them, or go into the digest.
+    """
     _begin_incidents(context)
     _drop_incidents(context)
+    stuck = retrying.stuck_names(context)
     # `_any_failure` decides this one from the events.
     from_doctor = [finding for finding in from_doctor if finding.id != "jobs.failed"]
+    if len(stuck) == 1:  # doctor would blame the whole queue
+        from_doctor = [finding for finding in from_doctor if finding.id != retrying.RETRYING]
     finding = (
         _crashing(context) or _counted(context, from_doctor) or _uncounted(context, from_doctor)
     )
     _log_counts(context)
 
+    findings = [finding] if finding else []
+    if finding is None or ALL_JOBS not in finding.subjects:
+        findings += (retrying.describe(context, name, backoff) for name, backoff in stuck.items())
+    elif len(stuck) > 1:
+        # These names fail along with the queue. A rare one must not hold up its resolution.
+        for name in stuck:
+            context.record.names[name].backoff = None
+
     # Incidents that are already over have now had their one chance of being reported.
     for runs in context.record.all_runs():
         if runs.failing and runs.failing.is_over:
             runs.excuse()
-    if finding is None:  # the digest has its own count of failed jobs
-        context.unusual += (cause for cause in from_doctor if cause.id != "jobs.failing")
-    return finding or _any_failure(context)
+    if findings:
+        return findings
+    # The digest has its own count of failed jobs.
+    context.unusual += (cause for cause in from_doctor if cause.id != "jobs.failing")
+    finding = _any_failure(context)
+    return [finding] if finding else []
 
 
 def _log_counts(context: QueueContext) -> None:
@@ -106,9 +129,22 @@ def _begin_incidents(context: QueueContext) -> None:
     for runs in record.all_runs():
         runs.check_streak(context.now, context.late_seconds)
 
+    # The queue has a longer past than a name, so it may notice that name's failures first.
+    if record.total.failing and not context.has_queue_wide_alert:
+        for runs in record.names.values():
+            if runs.failed_in_a_row >= max(STREAK, MOST * record.total.failed_lately):
+                runs.begin_failing()
+
 
 def _drop_incidents(context: QueueContext) -> None:
     """Drop the incidents that are over and need no alert, or that have lasted too long."""
+    if FAILING in context.notified:
+        # More jobs may have failed between the last round and the end.
+        subjects = _subjects(context)
+        if context.has_queue_wide_alert:
+            subjects = {ALL_JOBS: (OTHER_NAMES, context.record.total)}
+        context.affected += _affected(subjects)
+
     for runs in context.record.all_runs():
         failing = runs.failing
         if failing is None:
@@ -122,8 +158,7 @@ def _drop_incidents(context: QueueContext) -> None:
         elif failing.completed_between:
             # A share of failures that stays for days is the new baseline.
             if context.now - failing.since > LAPSE:
-                runs.excuse()
-                runs.learn(failing)
+                runs.accept(failing)
                 context.lapsed.add(FAILING)
         elif context.now - runs.last_run > LAPSE:
             # These jobs no longer run, so no success will ever end the incident.
@@ -131,13 +166,22 @@ def _drop_incidents(context: QueueContext) -> None:
             context.lapsed.add(FAILING)
 
 
-def _subjects(record: Record) -> Subjects:
-    titles = {schedule.job_name: schedule.title for schedule in record.schedules.values()}
+def _affected(subjects: Subjects) -> list[AffectedJobs]:
+    return [
+        AffectedJobs(
+            runs.failing.since, runs.last_failed, reruns.selectable(name), runs.incident_errors
+        )
+        for name, runs in subjects.values()
+        if runs.failing
+    ]
+
+
+def _subjects(context: QueueContext) -> Subjects:
+    record = context.record
     subjects = {}
     for name, runs in record.names.items():
         if runs.failing and name not in (UNNAMED, OTHER_NAMES):
-            subject = f"scheduler {titles[name]}" if name in titles else f"job {printable(name)}"
-            subjects[subject] = name, runs
+            subjects[context.subject_of(name)] = name, runs
     for schedule in record.schedules.values():
         if schedule.runs and schedule.runs.failing and not schedule.is_gone:
             subjects[f"scheduler {schedule.title}"] = schedule.job_name, schedule.runs
@@ -148,11 +192,16 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
     """Return one finding for all incidents that the counts of the queue show."""
     record = context.record
     total = record.total
-    subjects = _subjects(record)
+    if context.has_queue_wide_alert:
+        # The queue's own counts decide when the names that succeed again have recovered.
+        for runs in record.names.values():
+            if runs.failing and runs.failing.completed_in_a_row:
+                runs.excuse()
+    subjects = _subjects(context)
     if not subjects and not total.failing:
         return None
 
-    every_job_fails = _every_job_fails(record, subjects)
+    every_job_fails = _every_job_fails(context, subjects)
     if every_job_fails:
         total.begin_failing()
 
@@ -160,10 +209,15 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
         # Names that fail along with the queue are not reported separately.
         # Schedulers still are, as long as some other jobs succeed.
         covered = record.all_runs() if every_job_fails else record.names.values()
+        # If only one name has been seen to fail, the success of another must not end its incident.
+        only_name = record.names.get(_name_of_streak(record))
         for runs in covered:
-            if runs is not total:
+            if runs is not total and runs is not only_name:
                 runs.excuse()
-        subjects = {ALL_JOBS: (OTHER_NAMES, total), **_subjects(record)}
+        subjects = {ALL_JOBS: (OTHER_NAMES, total)}
+        for subject, (name, runs) in _subjects(context).items():
+            if runs is not only_name:
+                subjects[subject] = name, runs
     else:
         # The failures of a name are not a second incident of the queue.
         total.failing = None
@@ -171,14 +225,48 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
 
     context.certain.add(FAILING)
     finding = _describe(context, subjects, every_job_fails=every_job_fails)
-    return _explained(finding, context, from_doctor)
+    return _with_reruns(_explained(finding, context, from_doctor), context, _affected(subjects))
+
+
+def _with_reruns(
+    finding: Diagnosis, context: QueueContext, affected: Sequence[AffectedJobs]
+) -> Diagnosis:
+    """Note which jobs a finding affects, and add the command that runs only those again."""
+    context.affected += affected
+    queue = context.queue
+    # More jobs will fail before somebody runs the command.
+    ongoing = [replace(jobs, until=None) for jobs in affected]
+    rerun = ""
+    if finding.id == retrying.RETRYING:
+        rerun = reruns.promote_step(retrying.PROMOTE, queue.queue, context.commands, ongoing)
+    elif queue.failed_jobs:
+        purpose = "then retry the jobs that failed in this incident"
+        rerun = reruns.retry_step(purpose, queue.queue, context.commands, ongoing)
+    return replace(finding, do=steps(finding.do, rerun))
+
+
+def _since_first_alert(context: QueueContext, finding: Diagnosis, *errors: str) -> AffectedJobs:
+    """Return the jobs of a finding that does not come from the counts, and has no exact period."""
+    notified = context.notified.get(FAILING)
+    first = notified if notified and notified.id == finding.id else finding
+    return AffectedJobs(first.since or context.now, signatures=errors)
+
+
+def _name_of_streak(record: Record) -> str:
+    """Return the job name of nearly all the queue's failures in a row; empty if there is none."""
+    streak = record.total.failed_in_a_row
+    for name, runs in record.names.items():
+        if runs.failing and streak and streak - runs.failed_in_a_row < FEW:
+            return name
+    return UNNAMED
 
 
 def _most_failures(subjects: Subjects) -> int:
     return max((runs.failed_lately for _name, runs in subjects.values()), default=0)
 
 
-def _every_job_fails(record: Record, subjects: Subjects) -> bool:
+def _every_job_fails(context: QueueContext, subjects: Subjects) -> bool:
+    record = context.record
     streak = record.total.failed_in_a_row
     of_one_subject = _most_failures(subjects)
 
@@ -187,6 +275,12 @@ def _every_job_fails(record: Record, subjects: Subjects) -> bool:
         ((name, _runs),) = subjects.values()
         if any(schedule.job_name == name for schedule in record.schedules.values()):
             return False
+
+    # So does a batch of one name, while the other names were not even tried.
+    name = _name_of_streak(record)
+    is_named = name not in (UNNAMED, OTHER_NAMES)
+    if is_named and record.has_other_names(name) and not context.has_queue_wide_alert:
+        return False
 
     if streak >= LONG_STREAK:
         return True
@@ -200,68 +294,86 @@ def _is_queue_wide(context: QueueContext, subjects: Subjects) -> bool:
     if not total.failing:
         return False
     # An alert on the whole queue keeps its subject until it is resolved.
-    notified = context.notified.get(FAILING)
-    if notified and ALL_JOBS in notified.subjects:
+    if context.has_queue_wide_alert:
         return True
     return _most_failures(subjects) < MOST * total.failed_lately
 
 
 def _describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
+    record = context.record
     since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
     names = sorted({name for name, _runs in subjects.values()})
-    # `--name` cannot select names that were grouped or shortened.
-    if any("*" in name or name.endswith("…") for name in names):
+    if not all(map(reruns.selectable, names)):
         names = []
-    advice = [
-        expected.failure_advice(context.queue, context.commands, *options)
-        for options in name_filters(names)
-    ]
 
-    evidence = [f"{subject}: {_counts(runs)}" for subject, (_name, runs) in subjects.items()]
+    evidence = []
+    for subject, (_name, runs) in subjects.items():
+        evidence.append(_counts(runs) if subject == ALL_JOBS else f"{subject}: {_counts(runs)}")
     if ALL_JOBS in subjects:
         affected = [
             printable(name)
-            for name, runs in context.record.names.items()
+            for name, runs in record.names.items()
             if name and (runs.last_failed or 0) >= since
         ]
         if affected:
-            evidence[0] += f"; their names: {listed(affected, MAX_NAMES_SHOWN)}"
+            evidence.insert(1, f"job names: {listed(affected, MAX_NAMES_SHOWN)}")
 
     if every_job_fails:
-        what = "every job fails"
+        what = "all jobs are failing"
     elif ALL_JOBS in subjects:
-        what = "jobs have begun to fail"
+        what = "more jobs are failing than usual"
     elif len(subjects) == 1:
         (subject,) = subjects
-        what = f"{shortened(subject, 60)} fails"
+        what = f"{shortened(subject, 60)} is failing"
     else:
-        what = "the jobs of some names fail"
+        what = "several kinds of jobs are failing"
 
+    do = expected.failure_advice(context.queue, context.commands)
+    if context.queue.failed_jobs:
+        jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
+        do = reruns.find_step(LIST_FAILED, context.queue.queue, context.commands, jobs, "failed")
+
+    is_critical = every_job_fails or any(
+        _stops_main_work(record, *jobs) for jobs in subjects.values()
+    )
     return Diagnosis(
         "jobs.failing" if every_job_fails else "jobs.name_failing",
-        Severity.CRITICAL if every_job_fails else Severity.SERIOUS,
+        Severity.CRITICAL if is_critical else Severity.SERIOUS,
         what,
-        f"{context.queue.name}: {listed(evidence, MAX_NAMES_SHOWN)}",
-        "They have used up their attempts, and are not processed again by themselves.",
-        steps(*dict.fromkeys(advice)),
+        f"{context.queue.name}: {sentences(*evidence)}",
+        "A job that has used all its attempts is not retried automatically.",
+        do,
         since=since,
         subjects=tuple(subjects),
         job_names=tuple(names),
     )
 
 
+def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
+    """Return whether all jobs fail that have the name of most of the queue's jobs."""
+    is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
+    all_fail = runs.failed_in_a_row >= max(STREAK, runs.failed_lately / 2)
+    return all_fail and record.is_main_name(name) and not is_scheduled
+
+
 def _counts(runs: Runs) -> str:
     failing = runs.failing or Failing(0)
-    text = f"{failing.failed:,} in a row" if failing.failed > 1 else "its run"
+    finished = failing.failed + failing.completed_between
     if failing.completed_between:
-        text = f"{failing.failed:,} of {failing.failed + failing.completed_between:,}"
-    text += " failed for good"
-    if runs.usual_failures:
-        text += f" (usually {100 * runs.usual_failures / runs.usual_runs:.2g}%)"
-    elif runs.usual_runs:
-        text += " (usually none)"
-    newer = counted(failing.completed_in_a_row, "job")
-    return f"{text}, then {newer} completed" if failing.is_over else text
+        jobs = f"{failing.failed:,} of {finished:,} jobs ({failing.failed / finished:.0%})"
+    elif failing.failed > 1:
+        jobs = f"{failing.failed:,} jobs in a row"
+    else:
+        jobs = "1 job"
+    facts = [f"{jobs} failed after all attempts"]
+    if runs.usual_runs >= MIN_RUNS:
+        percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
+        facts.append(f"the usual failure rate is {percent:g}%")
+    if failing.is_over:
+        facts.append(
+            f"{counted(failing.completed_in_a_row, 'job has', 'jobs have')} completed since"
+        )
+    return sentences(*facts)
 
 
 def _explained(
@@ -276,7 +388,7 @@ def _explained(
         return finding
     error = grouped(failures)[0].reason
     if error and error != WITHHELD:
-        finding = replace(finding, seen=f"{finding.seen}; most often: {printable(error)}")
+        finding = replace(finding, seen=f"{finding.seen}. Most frequent error: {printable(error)}")
     if error.startswith(outcomes.current_signs(failures)):
         for cause in from_doctor:
             if cause.id in ("jobs.aborted", "jobs.stalling"):
@@ -285,7 +397,28 @@ def _explained(
 
 
 def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return doctor's finding if counts cannot show it: they have a gap, or jobs run in vain."""
+    """Return doctor's finding if counts cannot show the problem, with the jobs that it affects."""
+    finding = _trusted_finding(context, from_doctor)
+    if finding is None or finding.id == "jobs.looping":
+        return finding
+    if finding.id == retrying.RETRYING:
+        if jobs := context.activity.retrying:
+            finding = replace(finding, seen=f"{finding.seen}\n{jobs_are(jobs)} in backoff")
+        # Doctor's sample may not have the first of these jobs.
+        since = min(finding.since or context.now, context.record.first_put_back or context.now)
+        finding = replace(finding, since=since)
+        pending = context.queue.history.pending if context.queue.history else ()
+        errors = [job.signature for job in pending if job.signature]
+    elif finding.id == "jobs.stalling":
+        errors = [signature_id(STALLED)]
+    else:
+        errors = [failure.signature for failure in outcomes.failures_of(context.queue)]
+    most_frequent = multimode(errors)[:1]
+    return _with_reruns(finding, context, [_since_first_alert(context, finding, *most_frequent)])
+
+
+def _trusted_finding(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
+    """Return doctor's finding if the counts have a gap, or if jobs run and never finish."""
     record = context.record
     notified = context.notified.get(FAILING)
     for finding in from_doctor:
@@ -316,7 +449,11 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
     if recent.failed > recent.retried:
         context.certain.add(FAILING)
         jobs = recent.failed - recent.retried
-        return expected.any_failure(context.queue, jobs, context.now - last, last, context.commands)
+        first = context.activity.first_failure
+        queue = replace(context.queue, is_watched=True)
+        finding = expected.any_failure(queue, jobs, context.now - last, first, context.commands)
+        affected = replace(_since_first_alert(context, finding, ANY_ERROR), until=last)
+        return _with_reruns(finding, context, [affected])
     if context.now - last > LAPSE:
         context.lapsed.add(FAILING)
     elif notified and notified.id == "jobs.failed" and total.failed_in_a_row:
@@ -341,18 +478,23 @@ def _crashing(context: QueueContext) -> Diagnosis | None:
     # The crashes explain the failed jobs too.
     for runs in record.all_runs():
         runs.excuse()
-    causes = ("a job crashes the process", "it runs out of memory", "a health check has it killed")
-    do = "read the log and the exit status of a worker that has ended; more would crash too"
-    if context.queue.failed_jobs:
-        do = steps(do, outcomes.retry_advice(context.queue, context.commands, "--reason", STALLED))
-    return Diagnosis(
+    causes = (
+        "a job crashes the worker process",
+        "the workers run out of memory",
+        "a failing health check restarts the workers",
+    )
+    counts = context.queue.after.counts
+    finding = Diagnosis(
         CRASHING,
         Severity.CRITICAL,
-        "workers crash again and again",
+        "workers keep crashing",
         f"{context.queue.name}: for {lasting(context.now - record.stalls[0])}, new workers have "
-        "kept ending in the middle of jobs",
-        f"Their jobs stall, and fail once they exceed maxStalledCount. {possible(causes)}",
-        do,
+        f"been exiting in the middle of jobs. {jobs_are(context.queue.after.waiting)} waiting, "
+        f"{counts.get('active', 0):,} active and {context.queue.failed_jobs:,} failed",
+        f"Their jobs stall, and fail once they exceed maxStalledCount.\n{possible(causes)}",
+        "check the log and the exit code of a crashed worker. Adding workers will not help",
         since=record.stalls[0],
         subjects=(ALL_JOBS,),
     )
+    stalled = _since_first_alert(context, finding, signature_id(STALLED))
+    return _with_reruns(finding, context, [stalled])

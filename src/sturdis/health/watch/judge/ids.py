@@ -41,7 +41,7 @@ def misspelled_ids(rules: Iterable[str]) -> Iterator[str]:
     ids = known_ids()
     for rule in ignore.parse(rules).rules:
         if not (ignore.Rule(rule.id).matches(ids) or rule.id.startswith(LOG_ID_PREFIX)):
-            yield f"--ignore {printable(str(rule))} names no finding{_hint(rule.id, ids)}"
+            yield f"--ignore {printable(str(rule))} matches no finding ID{_hint(rule.id, ids)}"
 
 
 def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterator[str]:
@@ -51,7 +51,7 @@ def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterat
         exists = any(on_queue.matches([rule.id], queue.name, queue.prefix) for queue in queues)
         if rule.queue and not exists:
             hint = _hint(rule.queue, {queue.name for queue in queues})
-            yield f"--ignore {printable(str(rule))} names no queue that exists now{hint}"
+            yield f"--ignore {printable(str(rule))} matches no existing queue{hint}"
 
 
 def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
@@ -59,10 +59,10 @@ def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
     finding = Diagnosis(
         "watch.spec",
         Severity.SERIOUS,
-        "some rules of watch have a mistake",
+        "some alert rules are invalid",
         without_passwords("\n".join(filter(None, mistakes))),
-        "The valid entries of expect and ignore apply. What the others ask for is not checked.",
-        "correct it, and restart watch",
+        "Invalid entries in expect and ignore are skipped. The valid entries still apply.",
+        "correct the rules, and restart the watcher",
     )
     return [finding] if finding.seen else []
 

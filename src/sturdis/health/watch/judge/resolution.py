@@ -1,19 +1,18 @@
 """Counts a queue's job outcomes during a problem, and summarises what is left when it ends."""
 
-import math
-from collections.abc import Collection
+from collections.abc import Sequence
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.facts import BACKLOG_JOBS, QueueSamples
-from sturdis.health.doctor.history import HOUR
+from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.judge.advice import jobs_are, queue_task, steps
-from sturdis.health.doctor.judge.outcomes import promote_advice
-from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.notices import Notice
+from sturdis.health.verify.checks.advice import step
+from sturdis.health.watch.activity import AffectedJobs, QueueActivity
+from sturdis.health.watch.judge import reruns
+from sturdis.health.watch.notices import DROPPED, FAILED_LEFT, IN_BACKOFF, REMOVED, Notice
 from sturdis.health.watch.rounds import Round
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
@@ -21,13 +20,8 @@ from sturdis.text.units import counted
 
 ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
 
-FAILED_LEFT = "Over, but failed jobs are left"
-DROPPED = "Over, but jobs may be lost"
-REMOVED = "Over, but jobs were removed"
-IN_BACKOFF = "Over, but jobs are still in backoff"
-
-MAX_NAME_FILTERS = 3
-"""Maximum number of per-name retry commands. With more names, one covers the whole queue."""
+MAX_AFFECTED = 100
+"""Bounds the state of an alert that stays open while many job names fail and recover."""
 
 
 class IncidentCounts(Struct, frozen=True):
@@ -45,13 +39,8 @@ class IncidentCounts(Struct, frozen=True):
     retried: int = 0
     job_names: frozenset[str] = frozenset()
     """The names of the affected jobs; empty if the problem was not limited to known names."""
-
-
-def name_filters(job_names: Collection[str]) -> list[tuple[str, ...]]:
-    """Return one `--name` option per job name, or a single empty filter for none or too many."""
-    if not 0 < len(job_names) <= MAX_NAME_FILTERS:
-        return [()]
-    return [("--name", name) for name in sorted(job_names)]
+    affected: tuple[AffectedJobs, ...] = ()
+    """The jobs that the problem made fail."""
 
 
 def with_round(
@@ -72,6 +61,9 @@ def with_round(
         recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
     is_named = counts.job_names and finding.job_names
+    # A later round knows the errors and the end of the same failures better.
+    newer = round_.affected.get(finding.place, ()) if finding.id in ABOUT_FAILURES else ()
+    affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *newer)}
     return replace(
         counts,
         most_kept=max(counts.most_kept, kept),
@@ -81,6 +73,7 @@ def with_round(
         retried=counts.retried + recent.retried,
         job_names=counts.job_names.union(finding.job_names) if is_named else frozenset(),
         stalled=max(counts.stalled, stalled),
+        affected=tuple(affected.values())[-MAX_AFFECTED:],
     )
 
 
@@ -95,29 +88,43 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
     outcome = ""
     retry = ""
     unretried = max(failed - counts.retried, kept - counts.kept_before, 0)
-    if queue and kept and (unretried or finding.id in ABOUT_FAILURES):
-        meanwhile = f", and at least {unretried:,} failed meanwhile" if 0 < unretried < kept else ""
-        sentences.append(f"The queue has {counted(kept, 'failed job')}{meanwhile}.")
-        hours = _hours_to_retry(counts, finding, round_)
-        filters = name_filters(counts.job_names)
-        retry = "\n".join(_retry(commands, queue.queue, by_name, hours) for by_name in filters)
+    period = _period(counts, finding, round_.at)
+    affected = [replace(jobs, until=jobs.until or round_.at) for jobs in counts.affected]
+    if queue and kept and unretried:
+        sentences.append(f"The queue has {counted(kept, 'failed job')}.")
+        if unretried < kept:
+            sentences.append(f"At least {unretried:,} of them failed during the incident.")
+        retry = _failed_advice(queue.queue, commands, affected, period)
         outcome = FAILED_LEFT
     if queue and (in_backoff := _in_backoff(finding, queue, round_)):
         sentences.append(in_backoff)
-        promote = promote_advice(queue, commands)
-        retry = steps(retry, promote) if retry else promote.removeprefix("then ")
+        # Attempts may have failed after the last job that ran out of them.
+        attempts = [replace(jobs, until=round_.at) for jobs in affected] or [period]
+        purpose = "skip the backoff of the jobs that this incident affected"
+        retry = steps(retry, reruns.promote_step(purpose, queue.queue, commands, attempts))
         outcome = outcome or IN_BACKOFF
     if dropped := _dropped(counts, failed, kept):
         sentences.append(dropped)
         outcome = DROPPED
     if counts.removed:
-        sentences.append(f"A client removed {counted(counts.removed, 'unfinished job')} meanwhile.")
+        removed = counted(counts.removed, "unfinished job")
+        sentences.append(f"A client removed {removed} during the incident.")
         if counts.removed > counts.completed:  # some applications cancel a few jobs all the time
             outcome = outcome or REMOVED
-    if queue and queue.after.waiting >= BACKLOG_JOBS:
-        sentences.append(f"{jobs_are(queue.after.waiting)} still waiting.")
     note = " ".join(filter(None, (end.note, *sentences)))
-    return replace(end, note=note, outcome=end.outcome or outcome, retry=retry)
+    state = _queue_state(queue, round_) if queue else ""
+    return replace(end, note=note, outcome=end.outcome or outcome, retry=retry, queue_state=state)
+
+
+def _queue_state(queue: QueueSamples, round_: Round) -> str:
+    counts = queue.after.counts
+    state = (
+        f"{jobs_are(queue.after.held or queue.after.waiting)} waiting now, "
+        f"{counts.get('active', 0):,} active and {counts.get('delayed', 0):,} delayed"
+    )
+    if round_.sees_workers(queue):
+        state += f", with {counted(len(round_.workers_of(queue)), 'worker')}"
+    return f"{state}."
 
 
 def _in_backoff(finding: Diagnosis, queue: QueueSamples, round_: Round) -> str:
@@ -125,41 +132,37 @@ def _in_backoff(finding: Diagnosis, queue: QueueSamples, round_: Round) -> str:
         return ""
     retrying = round_.activity.get(finding.place, QueueActivity()).retrying
     if retrying is None and (delayed := queue.after.counts.get("delayed")):
-        return f"{jobs_are(delayed)} delayed, perhaps for another attempt."
+        return f"{jobs_are(delayed)} delayed, and some may be waiting for another attempt."
     return f"{jobs_are(retrying)} still waiting for another attempt." if retrying else ""
 
 
-def _retry(commands: Commands, queue: Queue, filters: tuple[str, ...], hours: int) -> str:
-    recent = ("--since", f"{hours}h") if hours else ()
-    which = "those of that name" if filters else "them"
-    if hours:
-        which = f"{which} from the last {hours}h" if filters else f"those of the last {hours}h"
-    return f"{queue_task(commands, 'retry', queue, *filters, *recent)}    runs {which} again"
+def _period(counts: IncidentCounts, finding: Diagnosis, end: float) -> AffectedJobs:
+    """Return all jobs that failed during an incident, whatever their error."""
+    since = min((finding.since or end, *(jobs.since for jobs in counts.affected)))
+    name = next(iter(counts.job_names)) if len(counts.job_names) == 1 else ""
+    return AffectedJobs(since, end, name)
 
 
-def _hours_to_retry(counts: IncidentCounts, finding: Diagnosis, round_: Round) -> int:
-    """Return the `--since` of a retry in hours, to spare older failures; 0 retries all."""
-    since = finding.since or 0
-    activity = round_.activity.get(finding.place)
-    began_unwatched = activity is None or since <= activity.since
-    # There are no older failures to spare.
-    if not counts.kept_before:
-        return 0
-    # The older failures may be part of this incident.
-    if began_unwatched and finding.id in ABOUT_FAILURES:
-        return 0
-    return math.ceil((round_.at - since) / HOUR) + 1  # the message may be read an hour later
+def _failed_advice(
+    queue: Queue, commands: Commands, affected: Sequence[AffectedJobs], period: AffectedJobs
+) -> str:
+    purpose = "retry the jobs that failed with this incident's error"
+    if retry := reruns.retry_step(purpose, queue, commands, affected):
+        others = "jobs that failed earlier or with other errors are not included. List all errors"
+        return steps(retry, step(others, queue_task(commands, "show", queue)))
+    purpose = "list the jobs that failed during the incident, and decide which ones to retry"
+    return reruns.find_step(purpose, queue, commands, period, "failed")
 
 
 def _dropped(counts: IncidentCounts, failed: int, kept: int) -> str:
     if (gone := failed - max(counts.most_kept, counts.retried + kept)) > 0:
         return (
             f"At least {counted(gone, 'failed job')} {'is' if gone == 1 else 'are'} not in the "
-            "queue. Unless somebody retried them, they were dropped, as by removeOnFail."
+            "queue. Unless you retried them, they were deleted, for example by removeOnFail."
         )
     if (unknown := counts.stalled - counts.completed - failed) > 0:
         return (
-            f"Of {counted(counts.stalled, 'stalled job')}, {unknown:,} did not visibly complete. "
+            f"Of {counted(counts.stalled, 'stalled job')}, {unknown:,} were not seen to complete. "
             "With maxStalledCount 0 and removeOnFail, such jobs are dropped without running."
         )
     return ""

@@ -14,11 +14,12 @@ from sturdis.health.doctor.diagnosis import Diagnosis, ranked
 from sturdis.health.doctor.history import DAY, HOUR
 from sturdis.health.doctor.judge import expected
 from sturdis.health.doctor.judge.advice import possible
-from sturdis.health.watch.judge import failing, waiting
+from sturdis.health.watch.judge import delayed, failing, safety_net, waiting
 from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
 from sturdis.health.watch.notices import FAILING, WAITING, symptom_of
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.tally import Schedule, Tally, without_ids
+from sturdis.health.watch.stats.record import Schedule
+from sturdis.health.watch.stats.tally import Tally, without_ids
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.commands import Commands
 from sturdis.model.report import Severity
@@ -62,6 +63,8 @@ def judge_round(
 
     activity = {}
     unusual = []
+    affected = {}
+    suspected: list[Diagnosis] = []
     lapsed: set[tuple[str, str]] = set()
     certain: set[tuple[str, str]] = set()
     for name in sorted(tallies.keys() & round_.queues.keys()):
@@ -84,6 +87,11 @@ def judge_round(
         _log_decision(context, by_place[name], alerts)
         by_place[name] = [finding.about(samples.queue) for finding in alerts]
         unusual += [finding.about(samples.queue) for finding in context.unusual]
+        affected[name] = context.affected
+        if not samples.is_examined:
+            suspected += (
+                finding.about(samples.queue) for finding in safety_net.from_counts(context)
+            )
         lapsed.update((symptom, name) for symptom in context.lapsed)
         certain.update((symptom, name) for symptom in context.certain)
 
@@ -95,6 +103,8 @@ def judge_round(
         lapsed=frozenset(lapsed),
         certain=frozenset(certain),
         unusual=unusual,
+        affected=affected,
+        suspected=suspected,
     )
 
 
@@ -115,7 +125,7 @@ def _log_decision(
 
 
 def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
-    """Return the findings of a queue, with at most one for each symptom."""
+    """Return the findings of a queue. Those with the same symptom become one alert."""
     about_waiting = [finding for finding in from_doctor if symptom_of(finding) == WAITING]
     about_failing = [finding for finding in from_doctor if symptom_of(finding) == FAILING]
     others = [finding for finding in from_doctor if symptom_of(finding) not in (WAITING, FAILING)]
@@ -124,11 +134,15 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagn
     _note_quiet_producer(context)
 
     # Failures come first, because they can be the reason why other jobs wait.
-    failing_alert = failing.judge(context, about_failing)
-    is_failing = failing_alert is not None and _fails_right_now(context)
+    failing_alerts = failing.judge(context, about_failing)
+    is_failing = bool(failing_alerts) and _fails_right_now(context)
     waiting_alert = waiting.judge(context, about_waiting, is_failing=is_failing)
+    is_postponed = any(finding.id == "jobs.postponed" for finding in others)
+    is_in_backoff = bool(failing_alerts) and context.activity.retrying != 0
+    pile_alert = delayed.judge(context, is_explained=is_postponed or is_in_backoff)
 
-    findings = [finding for finding in (waiting_alert, failing_alert, *others) if finding]
+    alerts = (waiting_alert, *failing_alerts, pile_alert, *others)
+    findings = [finding for finding in alerts if finding]
     if waiting_alert is None:
         return findings
     # An alert that was already sent stays, or it would look resolved.
@@ -225,17 +239,20 @@ def _was_permanent(gone: Schedule, context: QueueContext) -> bool:
 
 def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
     titles = [schedule.title for schedule in schedules]
-    causes = ("the application removed it", "the server lost it, and nothing added it again")
+    causes = (
+        "the application removed the scheduler",
+        "Redis lost it, and the application has not added it again",
+    )
     return Diagnosis(
         SCHEDULER_GONE,
         Severity.SERIOUS,
-        "a scheduler is gone" if len(titles) == 1 else "schedulers are gone",
+        "a job scheduler is missing" if len(titles) == 1 else "job schedulers are missing",
         f"{context.queue.name}: {listed(titles, MAX_NAMES_SHOWN)}, last seen "
         f"{lasting(context.now - schedules[0].last_seen)} ago",
-        f"Its jobs no longer run. {possible(causes)}",
-        "let the application add it again: upsertJobScheduler(), or add() with repeat\n"
-        "if it was removed on purpose, "
-        f"add {expected.ignoring(context.queue.queue, SCHEDULER_GONE)}",
+        f"The scheduled jobs no longer run.\n{possible(causes)}",
+        "add the scheduler again, with upsertJobScheduler() or the repeat option of add()\n"
+        "If it was removed on purpose, "
+        f"pass {expected.ignoring(context.queue.queue, SCHEDULER_GONE)}",
         since=schedules[-1].last_seen,
         subjects=tuple(f"scheduler {title}" for title in titles),
     )
@@ -254,10 +271,12 @@ def _note_quiet_producer(context: QueueContext) -> None:
     finding = Diagnosis(
         PRODUCER_STOPPED,
         Severity.MINOR,
-        "jobs no longer arrive",
+        "no new jobs are being added",
         f"{context.queue.name}: no job was added for {lasting(context.now - arrivals.last)}",
-        possible(("there is no work", "its producer has stopped", "it adds to another queue")),
-        f"look into the log of the application that adds these jobs\nfor an alarm, add {hint}",
+        possible(
+            ("there is no work", "the producer has stopped", "the producer uses another queue")
+        ),
+        f"check the log of the application that adds these jobs\nTo get an alert, pass {hint}",
         since=arrivals.last,
     )
     context.unusual.append(finding)

@@ -6,6 +6,8 @@ from sturdis.health.doctor.facts import SETTLE_SECONDS, ServerActivity
 from sturdis.health.doctor.judge.other_clients import CHURN
 from sturdis.health.doctor.judge.restarts import REFUSED_WRITES
 from sturdis.health.doctor.judge.trends import OVERLONG_SECONDS
+from sturdis.health.watch.judge.waiting import DEPLOYMENT_SECONDS, LONG_LIMIT_SECONDS
+from sturdis.health.watch.rounds import Round
 from sturdis.health.watch.stats.tally import Tally
 from sturdis.model import replies
 from sturdis.model.bullmq.expectations import Expectation
@@ -20,6 +22,12 @@ LONGEST_PAUSE = 1_024
 BUSY_SHARE = 0.3
 """CPU use, as a fraction of one core, above which the server's load is sampled."""
 
+SERVER_COMMANDS, QUEUE_COMMANDS = 40, 10
+"""What a round sends for each master, and for each queue that it only counts."""
+
+SAMPLE_COMMANDS = 300
+"""What a round sends for each queue that it samples, unless the queue has few jobs."""
+
 ODD_EVENTS = ("deduplicated", "duplicated", "stalled")
 ODD_STATES = ("delayed", "prioritized", "waiting-children")
 """What a healthy queue may have in every round, but that can be the sign of a problem."""
@@ -30,17 +38,20 @@ def is_troubled(
 ) -> bool:
     """Return whether a queue has a symptom that justifies sampling it in every round."""
     record = tally.record
+    # Examining every queue during each deployment would be expensive, and could raise no alert.
+    are_workers_gone = not has_workers and now - record.last_served >= DEPLOYMENT_SECONDS
     if queue.waiting or queue.counts.get("paused"):
         if expected.accepted_wait is not None and tally.wait(queue, now) > expected.accepted_wait:
             return True
         if queue.is_paused:
             return True
-        if not has_workers and expected.workers == "always":
+        if are_workers_gone and expected.workers == "always":
             return True
         is_idle = now - record.waits.last_fetch >= SETTLE_SECONDS
-        if has_workers and is_idle and not queue.is_limited:
+        is_throttled = queue.is_limited and tally.limited_seconds <= LONG_LIMIT_SECONDS
+        if has_workers and is_idle and not is_throttled:
             return True
-    if queue.counts.get("active") and not has_workers:
+    if queue.counts.get("active") and are_workers_gone:
         return True
     if record.is_fruitless(now, tally.every) and tally.kinds["active"]:
         return True
@@ -96,6 +107,17 @@ class SamplingBackoff:
             pause = min(LONGEST_PAUSE, 4 * self._due.get(hint, (0, 1))[1])
             self._due[hint] = round_number + pause, pause
         return True
+
+
+def mean_commands(first: Round, commands: int) -> int:
+    """Estimate the commands of an average round, given those that the first one sent.
+
+    The first round samples every queue, which only one round in `TURN_ROUNDS` does later.
+    """
+    counting = SERVER_COMMANDS * len(first.masters) + QUEUE_COMMANDS * len(first.queues)
+    with_findings = {finding.place for finding in first.diagnoses.found if finding.queue}
+    sampling = SAMPLE_COMMANDS * len(with_findings)
+    return min(commands, round(counting + sampling + commands / TURN_ROUNDS))
 
 
 def is_strained(before: Mapping[str, str], after: Mapping[str, str], seconds: float) -> bool:

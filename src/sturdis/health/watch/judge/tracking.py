@@ -17,9 +17,18 @@ from sturdis.health.doctor.facts import QueueSamples
 from sturdis.health.doctor.history import History
 from sturdis.health.watch import advice, notices
 from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.judge import resolution
+from sturdis.health.watch.judge import recovery, resolution
+from sturdis.health.watch.judge.queue_context import ALL_JOBS
 from sturdis.health.watch.judge.resolution import IncidentCounts
-from sturdis.health.watch.notices import Kind, Notice, is_problem, key_of, symptom_of, urgency
+from sturdis.health.watch.notices import (
+    ANOTHER_IS_OPEN,
+    Kind,
+    Notice,
+    is_problem,
+    key_of,
+    symptom_of,
+    urgency,
+)
 from sturdis.health.watch.rounds import SAMPLED, UNREACHABLE, Round
 from sturdis.model.commands import PLAIN, Commands
 from sturdis.model.report import Severity
@@ -39,13 +48,15 @@ LONGEST_HOLD = 480
 REMEMBERED = 60
 """A finding that reappears within this many rounds of its resolution counts as flapping."""
 
-FLAPS = "It comes and goes, so its end is told only after it has stayed away for {} rounds."
+EASED_ROUNDS = 5
+"""Rounds at a lower urgency after which a server problem is sent again if it gets worse. It doubles
+each time."""
 
-ALSO = "New since the last message: {}."
+FLAPS = "This problem has come back. The alert will be resolved after {} checks without it."
+
+ALSO = "Newly affected: {}."
 
 SUBJECTS_NAMED = 5
-
-ANOTHER_IS_OPEN = "Over, but another problem is open"
 
 DOUBTS = {
     **dict.fromkeys(ids_with(Trait.NO_FETCH) - {"clients.hung"}, notices.NOT_FETCHED),
@@ -90,6 +101,8 @@ class Tracked(Struct, frozen=True):
     """The job names and schedulers that two rounds have confirmed, but no message has named."""
     notified_as: Diagnosis | None = None
     """The finding as it was last notified, under which its end is notified too."""
+    easings: int = 0
+    """How often it has become less urgent without ending."""
 
     @property
     def is_open(self) -> bool:
@@ -131,7 +144,7 @@ def advance(
     for key in {**current, **tracked}:
         entry: Tracked | None
         if key in current:
-            entry = _after_detection(tracked.get(key), current[key], round_)
+            entry = _eased(_after_detection(tracked.get(key), current[key], round_))
             if kind := _notice_due(entry, round_, repeat_seconds):
                 notice = Notice(kind, round_.at, entry.finding, _remark(entry), incident=key)
                 is_escalation = bool(entry.notified_urgency) and kind != "reminder"
@@ -193,11 +206,13 @@ def _merged(first: Diagnosis, other: Diagnosis) -> Diagnosis:
     """Return one finding for two with the same key: the first, with the subjects of both."""
     if set(other.subjects) <= set(first.subjects):
         return first
+    is_named = first.job_names and other.job_names
     return replace(
         first,
-        seen=f"{first.seen}; {other.seen.removeprefix(f'{other.place}: ')}",
+        seen=f"{first.seen}\n{other.seen.removeprefix(f'{other.place}: ')}",
         do=advice.merged((first.do, other.do)),
         subjects=(*first.subjects, *other.subjects),
+        job_names=(*first.job_names, *other.job_names) if is_named else (),
     )
 
 
@@ -225,7 +240,8 @@ def _remark(tracked: Tracked) -> str:
     if tracked.ends and not tracked.notified_urgency:
         return FLAPS.format(tracked.hold)
     if tracked.notified_urgency and tracked.new_subjects:
-        return ALSO.format(listed(tracked.new_subjects, SUBJECTS_NAMED))
+        names = ["the whole queue" if new == ALL_JOBS else new for new in tracked.new_subjects]
+        return ALSO.format(listed(names, SUBJECTS_NAMED))
     return ""
 
 
@@ -234,6 +250,7 @@ def _resolution(tracked: Tracked, round_: Round, commands: Commands) -> Notice:
     finding = tracked.notified_as or tracked.finding
     how = _resolution_note(tracked)
     end = Notice("resolved", round_.at, finding, how, outcome=notices.DOUBTFUL_ENDS.get(how, ""))
+    end = replace(end, recovery=recovery.describe(finding, how, round_))
     if tracked.toll and is_problem(finding):
         return resolution.with_remains(end, tracked.toll, round_, commands)
     return end
@@ -287,6 +304,20 @@ def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) 
         notified_subjects=notified_subjects,
         new_subjects=tuple(subject for subject in confirmed if subject not in notified_subjects),
     )
+
+
+def _eased(tracked: Tracked) -> Tracked:
+    """Accept that a server problem has become less urgent, so that a relapse is sent.
+
+    Memory or connections can run out again without the warning about them ever having ended.
+    """
+    level = urgency(tracked.finding)
+    if tracked.finding.queue or level >= tracked.notified_urgency:
+        return tracked
+    if tracked.consecutive_rounds < min(LONGEST_HOLD, EASED_ROUNDS << tracked.easings):
+        return tracked
+    _log(tracked, "less urgent now, so a relapse will be sent")
+    return replace(tracked, notified_urgency=level, easings=tracked.easings + 1)
 
 
 def _notified_subjects(before: Tracked, finding: Diagnosis) -> dict[str, int]:

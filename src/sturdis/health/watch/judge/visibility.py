@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis, ids_of
 from sturdis.health.doctor.judge.refusals import STOPS_WRITES
-from sturdis.health.watch.rounds import UNREACHABLE, Round
+from sturdis.health.watch.rounds import ESTIMATES, UNREACHABLE, Round
 from sturdis.model import replies
 from sturdis.model.commands import Commands
 from sturdis.model.ignore import UNSEEN
@@ -23,7 +23,7 @@ SUBJECTS = {
     "node": "the server's node",
     "pod": "the server's pod",
     "queues": "the queues",
-    "queues.events": "the events of jobs",
+    "queues.events": "the job events",
 }
 """A description of each thing that doctor may fail to read, by its id."""
 
@@ -102,7 +102,7 @@ def _hidden(
 ) -> Iterator[Diagnosis]:
     reasons: dict[str, str] = {}
     for unseen in round_.diagnoses.unseen:
-        for name in visible.intersection(ids_of(unseen)) - reported:
+        for name in visible.intersection(ids_of(unseen)) - reported - ESTIMATES:
             reasons.setdefault(name if name in SUBJECTS else CHECKS, unseen.reason)
     for name, reason in sorted(reasons.items()):
         if name == CHECKS and reason in (reasons[other] for other in reasons.keys() - {CHECKS}):
@@ -110,11 +110,11 @@ def _hidden(
         yield Diagnosis(
             f"{UNSEEN}{name}",
             Severity.SERIOUS,
-            f"{SUBJECTS.get(name, 'some facts of the server')} cannot be seen",
+            f"{SUBJECTS.get(name, 'parts of the server')} could not be checked",
             reason,
-            "Whatever goes wrong there is not noticed.",
-            "check the watcher's keys, passwords and permissions\n"
-            f"{commands.sturdis('doctor')}    shows whether it is visible from your machine",
+            "Until this is fixed, problems in this area raise no alert.",
+            "check the credentials and permissions that the watcher uses\n"
+            f"Run the same checks from your machine:\n  {commands.sturdis('doctor')}",
         )
 
 
@@ -151,12 +151,15 @@ def _missed(
         return
     if name == REPLICA_LOST:
         connected = _connected(round_).get(name, "fewer")
-        what = "a replica is gone"
+        what = "a replica has disconnected"
         evidence = f"the server had {counted(group.expected, 'replica')}, and now has {connected}"
-        why = "If the server fails now, there may be nothing to take its place."
+        why = "If the server fails now, there may be no replica to take over."
     else:
         what = "the backup has stopped"
-        evidence = "an archiver used to follow the server, and now none does"
-        why = "Jobs that are added now are in no backup."
-    do = f"read its log\n{commands.redis('info', 'replication')}    shows when it is back"
+        evidence = "the backup process is no longer connected to the server"
+        why = "Jobs that are added now are not backed up."
+    do = (
+        "check its log, and restart it if it has stopped\n"
+        f"Then check that it has reconnected:\n  {commands.redis('info', 'replication')}"
+    )
     yield Diagnosis(name, Severity.SERIOUS, what, evidence, why, do, since=group.missed_since)

@@ -11,18 +11,19 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import FEW
+from sturdis.health.doctor.history import FEW, HOUR
 from sturdis.health.doctor.judge import expected
-from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task
-from sturdis.health.doctor.judge.waiting import HANGS, RESTART
+from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, sentences
+from sturdis.health.doctor.judge.waiting import HANGS, RESTART, limit_option
 from sturdis.health.watch.activity import UNNAMED
-from sturdis.health.watch.judge.queue_context import MAX_NAMES_SHOWN, QueueContext
+from sturdis.health.watch.judge.queue_context import QueueContext
 from sturdis.health.watch.notices import WAITING
+from sturdis.health.watch.stats.failure_baseline import Runs
 from sturdis.health.watch.stats.tally import OTHER_NAMES
 from sturdis.health.watch.stats.traffic_baseline import Backlog
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import lasting, lasting_precisely, listed, printable
+from sturdis.text.units import lasting, lasting_precisely, printable
 
 logger = Logger(__name__)
 
@@ -30,6 +31,9 @@ BACKLOG = "queue.backlog"
 
 DEPLOYMENT_SECONDS = 150
 """How long workers may be away before their absence is more than a deployment."""
+
+LONG_LIMIT_SECONDS = HOUR
+"""A rate limit may hold a queue for this long, since hourly quotas are common."""
 
 UNUSUAL = {"jobs.overlong", "jobs.starved"}
 ONLY_SLOW = ids_with(Trait.ONLY_DELAYS) | UNUSUAL
@@ -41,11 +45,19 @@ MANY_JOBS = 8
 FALLEN = 0.7
 """Throughput has fallen if it is below this share of what it was before the backlog."""
 
+TRICKLE = 0.1
+"""The same share for a queue that has a rate limit."""
+
 # The wait that is too long in each state of a backlog, in multiples of `late_seconds`.
 STANDING = 0.5
 STANDING_WITH_FEW = 6
 GROWING = 2
 DRAINING = 24
+
+SLOW_CAUSES = possible(("a service that the jobs call is slow", "a deployment made them slower"))
+SLOW_FIX = (
+    "check the services that these jobs call. If one is overloaded, more workers will not help"
+)
 
 
 def judge(
@@ -59,7 +71,9 @@ def judge(
         is_failing: Whether its jobs fail just now, which accounts for a backlog.
     """
     stop = _stop(context, from_doctor)
-    _note_service(context, has_stop=stop is not None)
+    # Doctor is not run on a queue whose workers have only just left.
+    is_deploying = context.lacks_workers and not context.queue.is_examined
+    _note_service(context, has_stop=stop is not None or is_deploying)
 
     if stop:
         if _outlasts_deployment(context, stop):
@@ -148,14 +162,17 @@ def _why_late(
     has_many_jobs = context.queue.after.waiting >= MANY_JOBS
     observed_seconds = context.now - (backlog.counted_since or context.now)
     # A job that always runs long holds others up, so the limits below grow with it.
-    longest_run = max((runs.duration for runs in context.record.names.values()), default=0)
+    longest_run = max((runs.usual_duration for runs in context.record.names.values()), default=0)
 
     if not context.activity.is_complete:
         # Events were missed, so the fetches are unknown and doctor's sample decides.
         for cause in from_doctor:
             if cause.id != BACKLOG and cause.severity is not Severity.MINOR:
                 return f"doctor found {cause.id}"
-    elif not context.queue.after.is_limited:
+    elif context.queue.after.is_limited:
+        if reason := _why_limit_is_too_low(context, backlog, from_doctor):
+            return reason
+    else:
         # Wait longer if few jobs are affected, or if their usual duration is unknown.
         factor = STANDING if has_many_jobs and longest_run else STANDING_WITH_FEW
         idle_seconds = min(observed_seconds, context.now - waits.last_fetch)
@@ -176,6 +193,24 @@ def _why_late(
     limit = max(late * factor, 2 * waits.usual_peak, FEW * longest_run)
     if min(observed_seconds, context.activity.wait) >= limit:
         return f"jobs wait longer than {limit:.0f}s"
+    return None
+
+
+def _why_limit_is_too_low(
+    context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
+) -> str | None:
+    """Return why a rate limit is a problem; None if it may be doing what it is meant to do."""
+    waits = context.record.waits
+    is_blocked = any(cause.id == "queue.limited" for cause in from_doctor)
+    if is_blocked and (context.queue.standstill.limited or 0) > LONG_LIMIT_SECONDS:
+        return "the rate limit stops the queue for hours"
+
+    # A short limit can be renewed for ever, or let only a trickle through.
+    observed_seconds = context.now - (backlog.counted_since or context.now)
+    if observed_seconds < LONG_LIMIT_SECONDS + context.late_seconds:
+        return None
+    if backlog.fetched <= TRICKLE * waits.usual_jobs * observed_seconds / context.every:
+        return "the rate limit lets almost no job through"
     return None
 
 
@@ -202,16 +237,37 @@ def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> No
         is_unusual = context.activity.wait >= max(context.late_seconds, 2 * waits.usual_peak)
         if is_at_peak and is_unusual:
             context.unusual.append(_backlog(context, backlog))
+    _note_slowdown(context)
     context.unusual += (cause for cause in from_doctor if cause.id in UNUSUAL)
+
+
+def _note_slowdown(context: QueueContext) -> None:
+    """Note jobs that have become much slower for the digest, while they hold up no others."""
+    slower = [
+        _slowdown(name, runs, runs.duration)
+        for name, runs in context.record.names.items()
+        if runs.slow_duration and runs.duration >= max(1.0, 2 * runs.usual_duration)
+        if runs.last_run > context.now - context.every
+    ]
+    if slower:
+        evidence = f"{context.queue.name}: {sentences(*slower)}"
+        what = "jobs have become slower"
+        context.unusual.append(
+            Diagnosis("jobs.slow", Severity.MINOR, what, evidence, SLOW_CAUSES, SLOW_FIX)
+        )
+
+
+def _slowdown(name: str, runs: Runs, duration: float) -> str:
+    jobs = "jobs" if name in (UNNAMED, OTHER_NAMES) else f"jobs named {printable(name)}"
+    usual = lasting_precisely(runs.usual_duration)
+    return f"{jobs} take {lasting_precisely(duration)} instead of {usual}"
 
 
 def _slow_jobs(context: QueueContext, backlog: Backlog) -> list[str]:
     slow = []
     for name, runs in context.record.names.items():
         if runs.last_run >= backlog.counted_since and (duration := runs.slow_duration):
-            jobs = "jobs" if name in (UNNAMED, OTHER_NAMES) else f"jobs named {printable(name)}"
-            usual = lasting_precisely(runs.duration)
-            slow.append(f"{jobs} take {lasting_precisely(duration)} instead of {usual}")
+            slow.append(_slowdown(name, runs, duration))
     return slow
 
 
@@ -219,25 +275,28 @@ def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
     queue = context.queue
     waits = context.record.waits
     wait = lasting(context.activity.wait)
-    evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the next for {wait}"
+    evidence = f"{queue.name}: {jobs_are(queue.after.waiting)} waiting, the oldest for {wait}"
     if waits.usual is not None:
         evidence += f" (usually {lasting_precisely(waits.usual)})"
-    what = "jobs wait too long"
-    do = "run more workers, or give bulk jobs their own queue"
-    why = "The counts show no cause: more jobs may arrive, or workers be fewer or limited."
+    what = "jobs are waiting too long"
+    do = "run more workers, or move bulk jobs to their own queue"
+    why = possible(("more jobs are being added than usual", "fewer workers are running"))
     if slow := _slow_jobs(context, backlog):
-        what = "jobs take longer than usual, and others wait for them"
-        evidence += f"; {listed(slow, MAX_NAMES_SHOWN)}"
-        why = possible(("a service that they call is slow", "a deployment made them slower"))
-        do = "find out what these jobs wait for; more workers help only if that is not overloaded"
+        what = "jobs are taking longer than usual, and a backlog has built up"
+        evidence = sentences(evidence, *slow)
+        why = SLOW_CAUSES
+        do = SLOW_FIX
+    elif queue.after.is_limited:
+        why = "The queue has a rate limit. If the limit is reached, more workers will not help."
+        do = f"check the rate limit, which your application sets with {limit_option(queue)}"
     elif context.now - waits.last_fetch >= STANDING * context.late_seconds:
-        what = "jobs wait, and none is fetched"
-        why = f"Unless active jobs take so long, {HANGS}."
+        what = "jobs are waiting, but none is being picked up"
+        why = f"If the active jobs are not expected to take this long, {HANGS}."
         do = RESTART
     elif backlog.is_explained and queue.after.waiting < backlog.most_jobs:
-        what = "the backlog of an outage is draining"
-        why = "Its workers fetch jobs again."
+        what = "the workers are catching up after an outage"
+        why = "Jobs are being processed again, and the backlog is shrinking."
     show = queue_task(context.commands, "show", queue.queue)
-    do += f"\n{show}    shows whether the backlog shrinks"
+    do += f"\nCheck whether the backlog is shrinking:\n  {show}"
     do += f"\n{expected.wait_hint(queue.queue, context.activity.wait)}"
     return Diagnosis(BACKLOG, Severity.SERIOUS, what, evidence, why, do, since=backlog.since)

@@ -5,7 +5,9 @@ import hashlib
 import http.client
 import json
 import re
+import time
 import urllib.request
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.error import URLError
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -13,7 +15,13 @@ from urllib.parse import parse_qs, unquote, urlsplit
 from sturdis.access import certificates
 from sturdis.errors import UsageError
 from sturdis.health.watch.notices import RESOLVED
-from sturdis.health.watch.notify.markup import adaptive_card, inert, markdown
+from sturdis.health.watch.notify.markup import (
+    adaptive_card,
+    inert,
+    markdown,
+    split_posts,
+    utf16_length,
+)
 from sturdis.health.watch.notify.message import Message, Priority
 from sturdis.health.watch.notify.services import (
     add_previews,
@@ -52,6 +60,11 @@ MARKDOWN_SERVICES = frozenset(
 
 IGNORED_PING = re.compile(rb"OK \([a-z ]{1,30}\)")
 """How Healthchecks answers, with status 200, a ping that it has not recorded: `OK (not found)`."""
+
+RATE_LIMITED_PING = b"OK (rate limited)"
+
+PING_SECONDS = 15.0
+"""The least time between two pings to Healthchecks, which records at most five a minute."""
 
 APPRISE_HOSTS = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
@@ -112,13 +125,19 @@ class Destination:
             if post_length == SINGLE_POSTS[kind]:  # else Apprise has kept a lower limit
                 posts = 1
         room = posts * (post_length - len(title) - RESERVED_CHARACTERS) - len(message.link)
-        body, body_format = message.summary(room), "text"
-        if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) == ["markdown"]:
-            body = adaptive_card(body) if kind == "NotifyWorkflows" else markdown(body)
-            # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
-            body_format = str(plugin.resolve_format("markdown").value)
-        body = f"{inert(body)}\n{message.link}".rstrip()
-        return _failure(service.notify(body, title, _level(message), body_format=body_format))
+        render, body_format = _markup(plugin, options)
+        texts = [message.summary(room)]
+        if kind == "NotifyDiscord":
+            # Apprise would escape each part after splitting, which can exceed the limit.
+            post_room = post_length - utf16_length(title + message.link) - RESERVED_CHARACTERS
+            texts = split_posts(texts[0], post_room, render)
+        bodies = [inert(render(text)) for text in texts]
+        bodies[-1] = f"{bodies[-1]}\n{message.link}".rstrip()
+        for body in bodies:
+            result = service.notify(body, title, _level(message), body_format=body_format)
+            if failure := _failure(result):
+                return failure
+        return ""
 
     def resolve(self, incident: str) -> str:
         """Resolve a pager incident by its key. Return why that failed, or an empty string."""
@@ -128,6 +147,16 @@ class Destination:
         """Return an Apprise client that sends `action`, trigger or resolve, for an incident."""
         separator = "&" if "?" in self._url else "?"
         return _apprise_service(f"{self._url}{separator}dedup={key}&action={action}", self.name)
+
+
+def _markup(plugin: Any, options: Mapping[str, list[str]]) -> tuple[Callable[[str], str], str]:
+    """Return the function that formats plain text for a service, and Apprise's name for that."""
+    kind = type(plugin).__name__
+    if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) != ["markdown"]:
+        return str, "text"
+    # Mattermost shows Markdown, although Apprise would turn that into plain text for it.
+    body_format = str(plugin.resolve_format("markdown").value)
+    return adaptive_card if kind == "NotifyWorkflows" else markdown, body_format
 
 
 def _apprise_service(url: str, name: str) -> "Apprise":
@@ -183,6 +212,10 @@ class Webhook:
                 "it must have the form http(s)://HOST[:PORT]/PATH, in ASCII and without spaces",
             )
         self.host = parts.hostname
+        self.next_beat = 0.0
+        """When the monitor will record another ping, by the monotonic clock."""
+        self.is_rate_limited = False
+        """Whether the monitor dropped the last ping because it has had too many."""
         login, _at, host_and_port = parts.netloc.rpartition("@")
         self._url = parts._replace(netloc=host_and_port).geturl()
         self._headers = {"User-Agent": "sturdis", "Content-Type": "application/json"}
@@ -197,7 +230,17 @@ class Webhook:
 
     def beat(self) -> str:
         """GET the URL as a heartbeat. Return why it was not recorded, or an empty string."""
+        self.is_rate_limited = False
         return self._call(None)
+
+    def _ping_result(self, reply: bytes) -> str:
+        ignored = IGNORED_PING.match(reply)
+        # Healthchecks can be self-hosted, so only its reply identifies it. Other monitors may
+        # expect a ping after every check.
+        if ignored or reply.strip() == b"OK":
+            self.next_beat = time.monotonic() + PING_SECONDS
+        self.is_rate_limited = reply.startswith(RATE_LIMITED_PING)
+        return f'the monitor did not record the ping: "{ignored[0].decode()}"' if ignored else ""
 
     def _call(self, body: bytes | None) -> str:
         # Without a handler for redirects, which would turn the POST into a GET without the body.
@@ -209,11 +252,11 @@ class Webhook:
         request = urllib.request.Request(self._url, body, self._headers)  # noqa: S310  http(s)
         try:
             with opener.open(request, timeout=TIMEOUT_SECONDS) as answer:
+                if answer.status == http.HTTPStatus.TOO_MANY_REQUESTS:
+                    self.next_beat = time.monotonic() + PING_SECONDS
                 if not 200 <= answer.status < 300:  # noqa: PLR2004
                     return f"HTTP status {answer.status}"
-                if body is None and (ignored := IGNORED_PING.match(answer.read(40))):
-                    return f'it reached no check: the answer was "{ignored[0].decode()}"'
-                return ""
+                return self._ping_result(answer.read(40)) if body is None else ""
         except (OSError, ValueError, http.client.HTTPException) as error:
             cause = error.reason if isinstance(error, URLError) else error
             # A TLS error's message may name the host, so only its code is returned.

@@ -5,6 +5,7 @@ in which the user has suspended notifications.
 """
 
 import threading
+import time
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
@@ -86,10 +87,10 @@ class Dispatcher:
         finding = Diagnosis(
             "watch.heartbeat",
             Severity.SERIOUS,
-            "the heartbeat of watch does not arrive",
+            "heartbeat pings are failing",
             self._state.heartbeat_failure,
-            "If watch stops, it may go unnoticed.",
-            f"compare its URL with that of the check; {sturdis()} watch --test    tries it",
+            "If the watcher stops, you may not be notified.",
+            f"check the heartbeat URL, then test it:\n  {sturdis()} watch --test",
         )
         return [finding] if self._heartbeat and finding.seen else []
 
@@ -139,7 +140,14 @@ class Dispatcher:
 
     def beat(self) -> bool:
         """Call the heartbeat, if there is one; return False if that failed."""
-        failure = self._heartbeat.beat() if self._heartbeat else ""
+        failure = ""
+        if heartbeat := self._heartbeat:
+            if time.monotonic() < heartbeat.next_beat:
+                return not self._state.heartbeat_failure
+            failure = heartbeat.beat()
+            # The monitor has just recorded other pings, such as those from before a restart.
+            if heartbeat.is_rate_limited:
+                failure = ""
         if failure:
             self._warn(f"the heartbeat failed: {failure}")
         if failure != self._state.heartbeat_failure:
@@ -152,7 +160,9 @@ class Dispatcher:
         if failure:
             logger.debug("%s failed, retrying at the next check", destination.name)
             with self._saving:
-                self._warn(f"{destination.name} failed, and is tried again next round: {failure}")
+                self._warn(
+                    f"{destination.name} failed, and is retried at the next check: {failure}"
+                )
         return not failure
 
     def _send(self, destination: Destination) -> str:

@@ -1,6 +1,8 @@
 """Formats and escapes text for chat services that interpret Markdown and mentions."""
 
 import re
+import textwrap
+from collections.abc import Callable
 
 from sturdis.text.pasteable import split_commands
 
@@ -44,3 +46,32 @@ def _literal(match: re.Match[str]) -> str:
 def inert(text: str) -> str:
     """Defuse mentions such as @everyone, and disguised links, with a zero-width space."""
     return _MENTION.sub("\\g<0>\u200b", text)
+
+
+def utf16_length(text: str) -> int:
+    """Return the length of a text for a service that counts an emoji as two characters."""
+    return len(text.encode("utf-16-le", errors="surrogatepass")) // 2
+
+
+def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str]:
+    """Split text between its lines into posts of at most `limit` characters once rendered."""
+
+    def fits(post: str) -> bool:
+        return utf16_length(inert(render(post))) <= limit
+
+    lines = []
+    for line in text.split("\n"):
+        if fits(line):
+            lines.append(line)
+        elif any(command for _prose, command in split_commands(line)):
+            # A part of a command would lack some filters, and so change more jobs.
+            lines.append("This command is too long for a post. See the watcher's output.")
+        else:
+            lines += textwrap.wrap(line, max(1, limit // 4))  # leaves room for any escaping
+    posts = lines[:1]
+    for line in lines[1:]:
+        if fits(f"{posts[-1]}\n{line}"):
+            posts[-1] += f"\n{line}"
+        elif line:
+            posts.append(line)
+    return posts

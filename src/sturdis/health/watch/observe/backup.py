@@ -32,8 +32,8 @@ ACCIDENTS_SECONDS = 7 * 86_400
 """How far back the page lists mass deletions from the archive."""
 
 START_ARCHIVER = (
-    "first start the archiver again and let it catch up: it is stopped, so the backup may lack "
-    "this loss and the newest jobs"
+    "first start the backup process and let it catch up. It has stopped, so the backup may not "
+    "have the newest jobs"
 )
 
 
@@ -76,7 +76,7 @@ def view(advice: Advice, key_files: Sequence[str], at: float) -> ArchiveView:
         archive = replace(archive, accidents=[*accidents.values()][::-1])
         deleted = backup.deletions(int(1000 * (at - ACCIDENTS_SECONDS)), SEARCH_SECONDS)
         for event in deleted.events:
-            do = f"undo it, if that is not done:\n{_undo(event, advice)}"
+            do = f"restore the jobs, unless you already have:\n  {_undo(event, advice)}"
             accidents.setdefault(event.position, Accident(event.time_ms / 1000, str(event), do))
         newest_first = sorted(accidents.values(), key=lambda accident: -accident.at)
         return replace(archive, accidents=newest_first, is_searched=deleted.is_complete)
@@ -134,7 +134,7 @@ def with_undo(
             if is_stopped and finding.id != events.RESTARTED:
                 undo.insert(0, START_ARCHIVER)
             if event is last_loss and (command := list_losses(advice)):  # once in a message
-                undo.append(f"or choose among all losses that the backup has seen:\n{command}")
+                undo.append(f"or choose from all the data losses in the backup:\n  {command}")
             finding = replace(finding, do="\n".join((*undo, event.prevention)))
         result.append(finding)
     return result
@@ -147,12 +147,12 @@ def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) 
     whole_server = replace(advice, target=address.covering(advice.target))
     if event.finding.id == events.RESTARTED:
         point = deleted.range_end or last_round
-        yield f"restore them:\n{_restore(whole_server, (), point, '--only')}"
+        yield f"restore the jobs:\n  {_restore(whole_server, (), point, '--only')}"
     elif not candidates and event.finding.queue:
         # Not --only: the first deletion after that time may be a routine clean.
-        yield f"restore them:\n{_restore(advice, event.lost, last_round)}"
+        yield f"restore the jobs:\n  {_restore(advice, event.lost, last_round)}"
     elif not candidates:
-        yield f"restore them:\n{_restore(whole_server, (), last_round, '--only')}"
+        yield f"restore the jobs:\n  {_restore(whole_server, (), last_round, '--only')}"
     # List these last: most cleans delete finished jobs, and a FLUSHDB may be a cache's.
     candidates.sort(
         key=lambda deletion: (deletion.kind == "clean", deletion.kind == "flushdb", -deletion.jobs)
@@ -160,10 +160,10 @@ def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) 
     for deletion in candidates[:MAX_UNDO_COMMANDS]:
         has_count = deletion.jobs and deletion.is_counted
         jobs = f" of {counted(deletion.jobs, 'job')}" if has_count else ""
-        yield f"undo the {deletion.kind}{jobs}:\n{_undo(deletion, advice)}"
+        yield f"undo the {deletion.kind}{jobs}:\n  {_undo(deletion, advice)}"
     if more := len(candidates[MAX_UNDO_COMMANDS:]):
         listing = PLAIN.sturdis("archive", "log", advice.store, "--accidents")
-        yield f"list {counted(more, 'more deletion')}:\n{listing}"
+        yield f"list {counted(more, 'more deletion')}:\n  {listing}"
 
 
 def _may_hit(accident: deletions.Event, queues: Sequence[Queue]) -> bool:

@@ -15,7 +15,7 @@ from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import Event
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot, unfinished
 from sturdis.model.bullmq.schedulers import Scheduler
-from sturdis.model.bullmq.text import to_text
+from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import array, strings
 
 if TYPE_CHECKING:
@@ -109,6 +109,7 @@ class Feed:
                 # A working scheduler always has a pending job, so an empty queue needs no read.
                 if is_new or tally.record.schedules or unfinished(snapshot.counts):
                     self._read_schedulers(link, snapshot, tally)
+                tally.limited_seconds = _limited_seconds(link, snapshot)
                 if past:
                     self._count(link, queue, past)
                     tally.record.cursor = past[-1].id
@@ -206,13 +207,26 @@ class Feed:
     ) -> None:
         tally, names = self.tallies[queue], {}
         if jobs := tally.nameless(batch)[:MAX_NAMES_READ]:
-            with keyspace.selected(link, queue.db):
-                replies = budget.call_all(link, [("HGET", queue.key(job), "name") for job in jobs])
-            names = {
-                job: name for job, name in zip(jobs, replies, strict=True) if type(name) is bytes
-            }
+            names = _read_field(link, queue, jobs, "name")
         room = MAX_JOBS - sum(other.remembered for other in self.tallies.values())
         tally.count(batch, names, room=room, clock_offset=clock_offset)
+        if in_backoff := tally.unexplained_retries():
+            errors = _read_field(link, queue, [*map(to_bytes, in_backoff)], "failedReason")
+            tally.see_errors({job: to_text(errors.get(to_bytes(job), b"")) for job in in_backoff})
+
+
+def _read_field(link: Link, queue: Queue, jobs: Sequence[bytes], field: str) -> dict[bytes, bytes]:
+    """Return a field of the jobs that have it, by ID."""
+    with keyspace.selected(link, queue.db):
+        replies = budget.call_all(link, [("HGET", queue.key(job), field) for job in jobs])
+    return {job: value for job, value in zip(jobs, replies, strict=True) if type(value) is bytes}
+
+
+def _limited_seconds(link: Link, snapshot: QueueSnapshot) -> float:
+    if not (snapshot.is_limited and snapshot.waiting):
+        return 0.0
+    milliseconds = link.call("PTTL", snapshot.queue.key("limiter"))
+    return max(0, milliseconds) / 1000 if isinstance(milliseconds, int) else 0.0
 
 
 _SCHEDULER_FIELDS = (b"name", b"pattern", b"every", b"tz", b"endDate", b"limit", b"ic")

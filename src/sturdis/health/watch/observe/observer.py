@@ -20,7 +20,8 @@ from sturdis.health.watch.judge import rules, sampling
 from sturdis.health.watch.judge.tracking import Tracked
 from sturdis.health.watch.observe.event_reader import Feed
 from sturdis.health.watch.rounds import Round
-from sturdis.health.watch.stats.tally import Record, Tally, without_ids
+from sturdis.health.watch.stats.record import Record
+from sturdis.health.watch.stats.tally import Tally, without_ids
 from sturdis.model import formats, replies
 from sturdis.model.bullmq.expectations import ANY_NAME, Expectations
 from sturdis.model.bullmq.queues import Queue, QueueSnapshot

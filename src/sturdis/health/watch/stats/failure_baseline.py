@@ -5,18 +5,22 @@ collects enough of them, the jobs are failing. Otherwise it closes, and only the
 the baseline.
 
 The invariant: the baseline holds neither the present nor an earlier incident. The exception is a
-failure rate that lasts for days, which judge/failing.py accepts as the new baseline.
+failure rate that lasts for days, which judge/failing.py accepts as the new baseline. A gradual
+rise does get into the baseline, so that is limited by its long-term average (long_term.py).
 
 Times are Unix seconds by the server's clock.
 """
 
-from math import log
+from itertools import islice
+from math import log, sqrt
 from typing import NamedTuple
 
 from msgspec import Struct
 
 from sturdis.health.doctor.history import DAY, FEW, HOUR
 from sturdis.health.watch.activity import JobFigures
+from sturdis.health.watch.stats.backoff import OCCASION_SECONDS, Backoff
+from sturdis.health.watch.stats.long_term import LongTerm
 
 
 class Limit(NamedTuple):
@@ -41,9 +45,6 @@ LIMITS = {
 
 USUAL_FACTOR = 3
 """A share of failures is unusual from this many times that of the baseline."""
-
-OCCASION_SECONDS = 50
-"""Failures within this time are one occasion, since a clump of them has one cause."""
 
 WINDOW_SECONDS = 6 * HOUR
 """The age at which a window closes whatever its share."""
@@ -73,6 +74,17 @@ MIN_RUNS = 20
 REMEMBERED_RUNS = 1_000
 """About how many of the newest runs the baseline holds."""
 
+LONG_TERM_RUNS = 500
+"""The runs from which the share of failures is reliable enough to start its long-term average."""
+
+LONG_TERM_DURATIONS = 100
+"""The same for the run time."""
+
+MAIN_ERROR_SHARE = 0.2
+"""An error belongs to an incident only if it has this share of the failures."""
+
+NEARLY_ALL = 0.8
+
 MAX_ERRORS = 30
 """With this many different errors, another one is no news."""
 
@@ -88,6 +100,15 @@ class Window(Struct):
     failed: int = 0
     completed: int = 0
     occasions: int = 0
+    errors: dict[str, int] = {}
+    """The failed jobs by error signature."""
+
+    def fail(self, error: str) -> None:
+        """Count a failed job."""
+        self.failed += 1
+        if error not in self.errors and len(self.errors) >= MAX_ERRORS:
+            del self.errors[min(self.errors, key=self.errors.__getitem__)]
+        self.errors[error] = self.errors.get(error, 0) + 1
 
 
 class Failing(Window):
@@ -104,6 +125,15 @@ class Failing(Window):
     def completed_between(self) -> int:
         """The jobs that have completed between its failures."""
         return self.completed - self.completed_in_a_row
+
+
+class Timings(Struct, frozen=True, array_like=True):
+    """A copy of the fields of `Runs` with the same names."""
+
+    waits: int = 0
+    wait: float = 0
+    durations: int = 0
+    duration: float = 0
 
 
 class Runs(Struct, omit_defaults=True):
@@ -134,6 +164,12 @@ class Runs(Struct, omit_defaults=True):
     durations: int = 0
     duration: float = 0
     latest_durations: list[float] = []
+    long_term_share: LongTerm | None = None
+    long_term_duration: LongTerm | None = None
+    healthy_timings: Timings = Timings()
+    """The averages as of the last round without a backlog or an incident."""
+    backoff: Backoff | None = None
+    """Only tracked for job names."""
 
     @property
     def last_run(self) -> float:
@@ -148,7 +184,50 @@ class Runs(Struct, omit_defaults=True):
     @property
     def usual_share(self) -> float:
         """The share of jobs that usually fails. It starts at a tenth, and is never 0."""
-        return (self.usual_failures + 0.5) / (self.usual_runs + 5)
+        return self._without_drift((self.usual_failures + 0.5) / (self.usual_runs + 5))
+
+    @property
+    def _highest_likely_share(self) -> float:
+        return (self.usual_failures + 2) / (self.usual_runs + 5)  # a short past proves little
+
+    def _without_drift(self, share: float) -> float:
+        return self.long_term_share.limit(share) if self.long_term_share else share
+
+    @property
+    def usual_duration(self) -> float:
+        """The average run time, without a gradual slowdown."""
+        if self.long_term_duration:
+            return self.long_term_duration.limit(self.duration)
+        return self.duration
+
+    @property
+    def incident_errors(self) -> tuple[str, ...]:
+        """The signatures of the errors that make up the current incident.
+
+        Jobs that fail all the time, such as declined payments, go on failing during an incident.
+        Their errors are left out, so that nobody is advised to run them again.
+        """
+        failing = self.failing
+        if failing is None:
+            return ()
+        by_count = sorted(failing.errors.items(), key=lambda item: -item[1])
+        main = [
+            (error, jobs) for error, jobs in by_count if jobs >= MAIN_ERROR_SHARE * failing.failed
+        ]
+        finished = failing.failed + failing.completed_between
+        # Without a baseline, any error may be a usual one, unless nearly all jobs have it.
+        if self.usual_runs < MIN_RUNS:
+            return tuple(error for error, jobs in main if jobs >= NEARLY_ALL * finished)
+
+        # A known error counts only if it alone clearly exceeds all the failures that are usual.
+        expected = self.usual_share * finished
+        most_by_chance = 1.5 * expected + 3 * sqrt(expected)
+        knows_all_errors = len(self.errors) < MAX_ERRORS
+        return tuple(
+            error
+            for error, jobs in main
+            if jobs > most_by_chance or (knows_all_errors and error not in self.errors)
+        )
 
     @property
     def slow_duration(self) -> float | None:
@@ -156,7 +235,7 @@ class Runs(Struct, omit_defaults=True):
         if self.durations < MIN_RUNS:
             return None
         latest = sorted(self.latest_durations)[LATEST_DURATIONS // 2]
-        return latest if latest >= SLOW_FACTOR * self.duration else None
+        return latest if latest >= SLOW_FACTOR * self.usual_duration else None
 
     def fail(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
         """Count a job's final failure; `error` is its signature.
@@ -175,7 +254,7 @@ class Runs(Struct, omit_defaults=True):
             self.occasions_in_row += 1
 
         if self.failing:
-            self.failing.failed += 1
+            self.failing.fail(error)
             self.failing.completed_in_a_row = 0
             self._weigh(self.failing, has_failed=True)
         elif full_window := self._add_to_windows(at, error, is_occasion=is_occasion):
@@ -195,7 +274,7 @@ class Runs(Struct, omit_defaults=True):
             if name == "new" and not is_new_error:
                 continue
             window = self.windows.setdefault(name, Window(at))
-            window.failed += 1
+            window.fail(error)
             if is_occasion:
                 window.occasions += 1
             has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
@@ -228,13 +307,21 @@ class Runs(Struct, omit_defaults=True):
         """Make a window an incident; by default, the one around the current streak."""
         window = window or self.windows.get("most")
         window = window or Window(self.first_in_row, max(1, self.failed_in_a_row))
-        self.failing = self.failing or Failing(window.since, window.failed, window.completed)
+        if self.failing is None:
+            self.failing = Failing(
+                window.since, window.failed, window.completed, errors=window.errors
+            )
         self.forget_pending()
+        # The early part of a gradual rise has joined the baseline.
+        if self.long_term_share:
+            long_term_failures = self.long_term_share.value * self.usual_runs
+            self.usual_failures = min(self.usual_failures, long_term_failures)
 
     def complete(self, at: float, named: "Runs | None" = None) -> None:
         """Count a completed job. If those of its name, `named`, fail more often, that is usual."""
         self.completed += 1
         self.last_completed = at
+        self.backoff = None
         if self.failed_in_a_row and not self.failing:
             self.usual_occasions = max(self.usual_occasions, self.occasions_in_row)
         self.failed_in_a_row = 0
@@ -265,7 +352,7 @@ class Runs(Struct, omit_defaults=True):
         # A new error has no usual share.
         if name == "new":
             return LIMITS[name].share
-        usual = (self.usual_failures + 2) / (self.usual_runs + 5)  # a short past proves little
+        usual = self._without_drift(self._highest_likely_share)
         # The second limit keeps the result below 100% where most jobs usually fail.
         unusual = min(USUAL_FACTOR * usual, (1 + usual) / 2)
         return max(LIMITS[name].share, unusual)
@@ -316,6 +403,19 @@ class Runs(Struct, omit_defaults=True):
         kept = min(1.0, REMEMBERED_RUNS / (self.usual_runs + runs))
         self.usual_runs = kept * (self.usual_runs + runs)
         self.usual_failures = kept * (self.usual_failures + failures)
+        if self.long_term_share:
+            self.long_term_share.follow(self._highest_likely_share, self.last_run)
+        elif self.usual_runs >= LONG_TERM_RUNS:
+            self.long_term_share = LongTerm(self._highest_likely_share, self.last_run)
+
+    def accept(self, failing: Failing) -> None:
+        """End an incident, and take its share of failures for the usual one from now on."""
+        self.excuse()
+        self.long_term_share = None
+        self.errors |= dict.fromkeys(
+            islice(failing.errors, max(0, MAX_ERRORS - len(self.errors))), True
+        )
+        self.learn(failing)
 
     def waited(self, seconds: float) -> None:
         """Count the wait of a job."""
@@ -329,13 +429,37 @@ class Runs(Struct, omit_defaults=True):
             self.durations += 1
             self.duration += (seconds - self.duration) / min(self.durations, REMEMBERED_RUNS)
 
+    def keep_timings(self) -> None:
+        """Confirm the averages after a healthy round."""
+        self.healthy_timings = Timings(self.waits, self.wait, self.durations, self.duration)
+        if self.long_term_duration:
+            self.long_term_duration.follow(self.duration, self.last_run)
+        elif self.durations >= LONG_TERM_DURATIONS:
+            self.long_term_duration = LongTerm(self.duration, self.last_run)
+
+    def discard_timings(self) -> None:
+        """Take the jobs since the last healthy round out of the averages."""
+        healthy = self.healthy_timings
+        self.waits = healthy.waits
+        self.wait = healthy.wait
+        # The rules need some run time for each job, to tell a long one from a standstill.
+        if healthy.durations:
+            self.durations = healthy.durations
+            self.duration = healthy.duration
+
+    @property
+    def has_incident(self) -> bool:
+        """Whether these jobs fail unusually, be it their last attempt or an earlier one."""
+        return self.failing is not None or (self.backoff is not None and self.backoff.is_incident)
+
     def figures(self) -> JobFigures:
         """Return an immutable copy of the statistics."""
+        duration = self.usual_duration if self.slow_duration else self.duration
         return JobFigures(
             self.completed,
             self.failed,
             wait=self.wait if self.waits else None,
-            duration=self.duration if self.durations else None,
+            duration=duration if self.durations else None,
             last_completed=self.last_completed,
-            is_failing=self.failing is not None,
+            is_failing=self.has_incident,
         )

@@ -11,9 +11,14 @@ from itertools import islice
 
 from msgspec import Struct
 
+from sturdis import former
+from sturdis.health.doctor.history import DAY
+from sturdis.health.doctor.judge.outcomes import PUBLISHED_STALL, STALLED
 from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
+from sturdis.health.watch.stats.backoff import Backoff
+from sturdis.health.watch.stats.delay_baseline import DelayTotals
 from sturdis.health.watch.stats.failure_baseline import Runs
-from sturdis.health.watch.stats.traffic_baseline import Arrivals, Waits
+from sturdis.health.watch.stats.record import MANY_STALLS, Record, Schedule
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.events import ENDS, MOVES, Event
 from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
@@ -30,11 +35,8 @@ OTHER_NAMES = "*"
 MAX_RETRYING = 5_000
 """The most ids of jobs in backoff that are remembered for a queue."""
 
-FRUITLESS_ROUNDS, FRUITLESS_SECONDS = 5, 300
-"""How long attempts may fail without any success, as in a hiccup. The shorter one applies."""
-
-MANY_STALLS, STALLS_SECONDS = 5, 600
-"""Jobs keep stalling if five of BullMQ's checks have found some in ten minutes, one just now."""
+LONGEST_DELAY = 365 * DAY
+"""Caps a delay, so that one absurd value does not dominate the average."""
 
 SPARE_JOBS = 200
 """How many jobs stay in memory beyond the queue's unfinished ones.
@@ -45,89 +47,12 @@ The same number of failed jobs is remembered, to recognise their retries.
 _ID = re.compile(
     r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?=[a-f]*\d)[0-9a-f]{12,}|\d{3,}", re.IGNORECASE
 )
-_DIGITS = re.compile(r"[\d*]+")
 
 
 @lru_cache(maxsize=1024)
 def without_ids(name: str) -> str:
     """Return the name under which a job is counted: `invoice-*` for `invoice-1042`."""
     return _ID.sub("*", shortened(name, 100))
-
-
-class Schedule(Struct, omit_defaults=True):
-    """The stored history of one job scheduler."""
-
-    title: str
-    job_name: str
-    first_seen: float
-    last_seen: float
-    next_run: float
-    is_finite: bool = False
-    """Whether it has a limit or an end date."""
-    is_gone: bool = False
-    last_run: float | None = None
-    runs: Runs | None = None
-
-
-class Record(Struct, omit_defaults=True):
-    """The stored history of one queue."""
-
-    since: float
-    """The time of the first event that was counted."""
-    watched_since: float
-    total: Runs
-    arrivals: Arrivals
-    waits: Waits
-    names: dict[str, Runs] = {}
-    schedules: dict[str, Schedule] = {}
-    last_completed: dict[str, float] = {}
-    """The last completion of each job name with a `runsEvery` expectation.
-
-    It is kept apart from `names`, whose size is limited.
-    """
-    cursor: str = ""
-    stalls: list[float] = []
-    """The last times at which BullMQ's check found stalled jobs."""
-    last_round: float = 0
-    last_empty: float = 0
-    """The time of the last round in which no job was waiting."""
-    last_gap: float = 0
-    """The last time that events were missed."""
-    last_served: float = 0
-    """The time of the last round in which the queue had workers that were not stopped."""
-    retrying: set[str] = set()
-    """The ids of the delayed jobs that were put back after an attempt."""
-    first_put_back: float = 0
-    """When a job was first put back since the last one completed; 0 if none was."""
-    carried_ends: int = 0
-    """Jobs that ended while the last round ran, and that it may have counted as unfinished."""
-
-    @classmethod
-    def begin(cls, since: float, now: float) -> "Record":
-        """Return the record of a queue that is first seen now, with events from `since` on."""
-        return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
-
-    def all_runs(self) -> list[Runs]:
-        """Return the statistics of the whole queue, and then of its names and schedulers."""
-        scheduled = (schedule.runs for schedule in self.schedules.values() if schedule.runs)
-        return [self.total, *self.names.values(), *scheduled]
-
-    def kin_of(self, schedule: Schedule) -> list[Schedule]:
-        """Return the other schedulers that add the same job, as with one for each customer."""
-        job = _DIGITS.sub("", schedule.job_name)
-        others = (other for other in self.schedules.values() if other is not schedule)
-        return [other for other in others if _DIGITS.sub("", other.job_name) == job]
-
-    def keeps_stalling(self, now: float) -> bool:
-        """Return whether jobs have stalled more often lately than a deployment explains."""
-        if len(self.stalls) < MANY_STALLS or now - self.stalls[-1] > STALLS_SECONDS / MANY_STALLS:
-            return False
-        return now - self.stalls[0] < STALLS_SECONDS
-
-    def is_fruitless(self, now: float, every: float) -> bool:
-        """Return whether jobs have been put back for a while, and none has completed."""
-        patience = min(FRUITLESS_SECONDS, FRUITLESS_ROUNDS * every)
-        return 0 < self.first_put_back <= now - patience
 
 
 class _Job(Struct, gc=False):
@@ -140,6 +65,7 @@ class _Job(Struct, gc=False):
     failed_at: float = 0.0
     is_named_late: bool = False
     """Whether its name was read from its hash after it had finished."""
+    was_put_back: bool = False
 
 
 class Tally:
@@ -159,6 +85,10 @@ class Tally:
         """Whether the last round had no event, which it may have read after it counted the jobs."""
         self.is_complete = True
         self.settled = record.carried_ends
+        self.limited_seconds = 0.0
+        """Seconds until the queue's rate limit expires; 0 if no job waits for one."""
+        self._delays = DelayTotals()
+        self._first_failure: float | None = None
         self._round = self._removed = self._retried = 0
         self._failed_names: Counter[str] = Counter()
         self._round_began = float("inf")
@@ -209,13 +139,16 @@ class Tally:
             if event.job is not None:
                 self._count(event, event.job, at)
             elif event.kind == "delayed":  # Bull does not say which job, nor why
+                self._count_delay(event, at)
                 self._put_back(at)
         while len(self._jobs) > limit:  # drop the newest: the oldest run next
             self._jobs.popitem()
 
     def _count(self, event: Event, job_id: bytes, at: float) -> None:
-        if self.record.retrying and event.kind in MOVES:
-            self.record.retrying.discard(to_text(job_id))
+        retrying = self.record.retrying
+        if retrying and event.kind in MOVES and to_text(job_id) in retrying:
+            retrying.remove(to_text(job_id))
+            self._job(job_id).was_put_back = True
         if event.kind == "added":
             self._failed.pop(job_id, None)  # its id is given to another job
             name = without_ids(to_text(event.fields.get(b"name", b"")))
@@ -227,6 +160,8 @@ class Tally:
             self._start(job_id, at)
         elif event.kind == "delayed":
             self._delay(job_id, at)
+            if not job_id.startswith(layout.SCHEDULED):
+                self._count_delay(event, at)
         elif event.kind == "stalled" and at - max(self.record.stalls, default=0) >= 1:
             self.record.stalls = [*self.record.stalls, at][-MANY_STALLS:]
         elif event.kind in ENDS:
@@ -260,15 +195,49 @@ class Tally:
     def _arrive(self, job_id: bytes, at: float) -> None:
         if not job_id.startswith(layout.SCHEDULED):
             self.record.arrivals.add(at)
+            self._delays.jobs += 1
+
+    def _count_delay(self, event: Event, at: float) -> None:
+        due_ms = event.detail.partition(b".")[0]
+        if due_ms.isdigit():
+            self._delays.seconds += min(max(0.0, float(due_ms) / 1000 - at), LONGEST_DELAY)
 
     def _delay(self, job_id: bytes, at: float) -> None:
         if job := self._jobs.get(job_id):
             if job.started is None:
                 return  # it was added with a delay
+            # A few bad jobs that fail again and again say nothing about the others of their name.
+            if not job.was_put_back and job.name != UNNAMED:
+                runs = self._runs_named(job.name)
+                runs.backoff = runs.backoff or Backoff(job.started)
+                runs.backoff.add(to_text(job_id), job.started, at)
+            job.was_put_back = True
             job.started = None
         if len(self.record.retrying) < MAX_RETRYING:
             self.record.retrying.add(to_text(job_id))
         self._put_back(at)
+
+    def unexplained_retries(self) -> list[str]:
+        """Return the IDs of the jobs in backoff whose errors `see_errors` needs."""
+        suspects = (backoff for backoff in self._backoffs() if backoff.is_large)
+        return [
+            job for backoff in suspects for job, error in backoff.errors.items() if error is None
+        ]
+
+    def see_errors(self, errors: Mapping[str, str]) -> None:
+        """Note the error messages of jobs by ID. A job without one has an empty message."""
+        for backoff in self._backoffs():
+            for job in backoff.errors.keys() & errors.keys():
+                backoff.errors[job] = signature_id(errors[job]) if errors[job] else ""
+
+    def _backoffs(self) -> list[Backoff]:
+        return [runs.backoff for runs in self.record.names.values() if runs.backoff]
+
+    def _doubt_backoffs(self) -> None:
+        """Forget the streaks that are no incident yet, since a success may have been missed."""
+        for runs in self.record.names.values():
+            if runs.backoff and not runs.backoff.is_incident:
+                runs.backoff = None
 
     def _put_back(self, at: float) -> None:
         self.record.first_put_back = self.record.first_put_back or at
@@ -296,7 +265,8 @@ class Tally:
         record.carried_ends += at >= self._round_began
         all_runs = self._runs_of(job_id, job)
         if event.kind == "failed":
-            error = signature_id(to_text(event.detail))
+            message = to_text(event.detail)
+            error = signature_id(STALLED if message == PUBLISHED_STALL else message)
             total, named, *scheduled = all_runs
             total.fail(at, error)
             named.fail(at, error)
@@ -315,6 +285,8 @@ class Tally:
     def _note_failure(self, job_id: bytes, job: _Job, at: float) -> None:
         self._failed_names[job.name if job.name in self.record.names else OTHER_NAMES] += 1
         job.failed_at = at
+        self._first_failure = self._first_failure or at
+        self.record.note_outcome(has_failed=True)
         self._failed[job_id] = job
         if len(self._failed) > SPARE_JOBS:
             del self._failed[next(iter(self._failed))]
@@ -325,6 +297,7 @@ class Tally:
     def _note_success(self, name: str, at: float) -> None:
         record = self.record
         record.first_put_back = 0
+        record.note_outcome(has_failed=False)
         for expected in record.last_completed:
             if name in (UNNAMED, expected):
                 record.last_completed[expected] = at
@@ -334,6 +307,7 @@ class Tally:
             for doubtful in self._named_late & record.names.keys():
                 record.names[doubtful].excuse()
             self._named_late.clear()
+            self._doubt_backoffs()
 
     def _runs_of(self, job_id: bytes, job: _Job) -> list[Runs]:
         runs = [self.record.total, self._runs_named(job.name)]
@@ -397,6 +371,7 @@ class Tally:
         record.arrivals.last = max(record.arrivals.last, now)
         record.waits.last_fetch = now
         record.waits.usual_jobs = 0
+        self._doubt_backoffs()
         self._jobs.clear()  # their ids may be given out again
 
     def wait(self, snapshot: QueueSnapshot, now: float) -> float:
@@ -415,6 +390,9 @@ class Tally:
     def earliest_start(self, active: int) -> float | None:
         """Return when the oldest of the `active` running jobs started; None if unknown."""
         starts = sorted(job.started for job in self._jobs.values() if job.started is not None)
+        if self.kinds["active"] and len(starts) < active:
+            # Short jobs end between the count and the read of the events, so some are missing.
+            return min(starts, default=self.record.waits.last_fetch)
         return starts[-active] if 0 < active <= len(starts) else None
 
     def begin_round(self, began: float) -> None:
@@ -426,7 +404,10 @@ class Tally:
         """Return the figures of the round, and begin to count for the next."""
         record = self.record
         wait = self.wait(snapshot, now)
+        backlog = record.waits.backlog
+        had_outage = backlog is not None and (backlog.is_late or backlog.is_explained)
         record.waits.advance(now, wait, snapshot.waiting, self.every)
+        self._settle_timings(had_outage=had_outage)
         if not (delayed := snapshot.counts.get("delayed", 0)):
             record.retrying.clear()  # a drain or a clean ends them without an event
         if not snapshot.waiting:
@@ -435,6 +416,8 @@ class Tally:
         names = sorted(record.names.items(), key=lambda item: -item[1].completed - item[1].failed)
         completed = self.kinds["completed"]
         failed = self.kinds["failed"]
+        not_due = delayed - snapshot.due
+        record.delays.advance(now, not_due, self._delays, completed=completed, every=self.every)
         activity = QueueActivity(
             record.since,
             record.total.figures(),
@@ -448,12 +431,15 @@ class Tally:
             failed_names=self._failed_names,
             failed_lately=max(runs.failed_lately for runs in record.all_runs()),
             retrying=None if snapshot.is_of_bull else min(delayed, len(record.retrying)),
+            first_failure=self._first_failure,
         )
         self.was_idle = not self.kinds
         self.kinds = Counter()
         self.is_complete = True
         self.settled = record.carried_ends
         self._failed_names = Counter()
+        self._delays = DelayTotals()
+        self._first_failure = None
         self._removed = 0
         self._retried = 0
         self._round += 1
@@ -467,8 +453,20 @@ class Tally:
             self._jobs = {}
         return activity
 
+    def _settle_timings(self, *, had_outage: bool) -> None:
+        """Keep incidents out of the usual wait and run time. A backlog may yet become one."""
+        record = self.record
+        for runs in record.all_runs():
+            if had_outage or record.total.failing or runs.has_incident:
+                runs.discard_timings()
+            elif record.waits.backlog is None:
+                runs.keep_timings()
+
 
 def _scheduler_figures(schedule: Schedule) -> SchedulerFigures:
     jobs = schedule.runs.figures() if schedule.runs else JobFigures()
     next_run = None if schedule.is_gone else schedule.next_run
     return SchedulerFigures(schedule.title, jobs, schedule.last_run, next_run)
+
+
+former.forward(__name__)

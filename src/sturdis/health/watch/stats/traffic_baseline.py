@@ -15,6 +15,9 @@ REMEMBERED_DAYS = 15
 STEADY_JOBS = 30
 """The jobs that a producer must have added before its silence is unusual."""
 
+PEAK_GROWTH = 1.5
+"""How far the peak waits of recent days are trusted beyond those of earlier days."""
+
 MAX_SLOTS = 20
 """The usual wait and throughput are those of the last 20 round-long intervals that had jobs."""
 
@@ -24,10 +27,11 @@ def late_seconds(every: float) -> float:
     return min(600, max(60, 10 * every))
 
 
-def _keep_longest(by_day: dict[int, float], at: float, seconds: float) -> None:
+def keep_highest(by_day: dict[int, float], at: float, value: float) -> None:
+    """Record a day's highest value, and forget the days that are too old."""
     day = int(at // DAY)
-    if seconds > by_day.get(day, 0):
-        by_day[day] = seconds
+    if value > by_day.get(day, 0):
+        by_day[day] = value
         for old in [old for old in by_day if old <= day - REMEMBERED_DAYS]:
             del by_day[old]
 
@@ -43,7 +47,7 @@ class Arrivals(Struct, omit_defaults=True):
 
     def add(self, at: float) -> None:
         """Count a job."""
-        _keep_longest(self.gaps, at, at - self.last)
+        keep_highest(self.gaps, at, at - self.last)
         self.last = max(self.last, at)
         self.jobs += 1
 
@@ -98,7 +102,10 @@ class Waits(Struct, omit_defaults=True):
     @property
     def usual_peak(self) -> float:
         """The longest wait that has done no harm lately, as behind a nightly batch."""
-        return max(self.peaks.values(), default=0)
+        peaks = [self.peaks[day] for day in sorted(self.peaks)]
+        # A wait that grows a little every day must not keep raising its own limit.
+        older_half = peaks[: (len(peaks) + 1) // 2]
+        return min(max(peaks, default=0), PEAK_GROWTH * max(older_half, default=0))
 
     def add(self, at: float, seconds: float | None, every: float) -> None:
         """Count a job that was fetched, with its wait if that is known."""
@@ -125,7 +132,7 @@ class Waits(Struct, omit_defaults=True):
         if wait <= late / 10 or has_settled:
             # Only a harmless backlog may raise the usual peak.
             if backlog and not (backlog.is_late or backlog.is_explained):
-                _keep_longest(self.peaks, now, backlog.longest_wait)
+                keep_highest(self.peaks, now, backlog.longest_wait)
             self.backlog = None
             return
         if backlog is None:

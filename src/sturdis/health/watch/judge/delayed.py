@@ -1,0 +1,115 @@
+"""Decides whether delayed jobs pile up far enough beyond the usual number for an alert.
+
+The invariant: many delayed jobs alone never cause an alert. A campaign adds thousands at once, and
+a queue of reminders fills up every morning. The pile must keep growing, and the queue's past must
+show that this is not how it works.
+"""
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.history import DAY, FEW
+from sturdis.health.doctor.judge import expected
+from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, sentences, steps
+from sturdis.health.verify.checks.advice import step
+from sturdis.health.watch.judge.queue_context import LAPSE, QueueContext
+from sturdis.health.watch.stats.delay_baseline import Pile
+from sturdis.health.watch.stats.traffic_baseline import STEADY_JOBS
+from sturdis.model.report import Severity
+from sturdis.text.logs import Logger
+from sturdis.text.units import counted, lasting
+
+logger = Logger(__name__)
+
+PILING_UP = "jobs.delayed_pileup"
+
+PEAK_FACTOR = 2
+"""A pile is unusual from this multiple of the usual peak, plus `MIN_JOBS`."""
+
+MIN_JOBS = 15
+
+MANY_JOBS = 200
+"""The excess from which a pile counts although most jobs of the queue still complete."""
+
+HUGE_FACTOR = 10
+"""The multiple of a week's peak from which a pile counts although its delays are usual."""
+
+
+def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
+    """Return the finding if delayed jobs pile up, unless that `is_explained` by another one."""
+    delays = context.record.delays
+    pile = delays.pile
+    if pile is None:
+        return None
+    if pile.is_incident and context.now - pile.since > LAPSE:
+        delays.learn(pile, context.now)
+        context.lapsed.add(PILING_UP)
+        return None
+
+    snapshot = context.queue.after
+    delayed = snapshot.counts.get("delayed", 0) - snapshot.due
+    excess = delayed - PEAK_FACTOR * delays.usual_peak
+    if PILING_UP in context.notified:
+        return _describe(context, pile, delayed) if excess > 0 else None
+    if is_explained:
+        # Only growth after the other incident counts.
+        pile.is_incident = True
+        pile.growths = 0
+        return None
+    if excess < MIN_JOBS:
+        return None
+
+    finding = _describe(context, pile, delayed)
+    if reason := _why_harmless(context, pile, excess):
+        logger.debug("%s: %d delayed jobs, but %s", context.queue.name, delayed, reason)
+        if not pile.is_incident and context.now - pile.since >= context.late_seconds:
+            context.unusual.append(finding)
+        return None
+    pile.is_incident = True
+    return finding
+
+
+def _why_harmless(context: QueueContext, pile: Pile, excess: int) -> str | None:
+    """Return why an unusual pile needs no alert, for the debug log; None if it does."""
+    delays = context.record.delays
+    if pile.growths <= FEW or pile.last_growth - pile.since < context.late_seconds:
+        return "they have not kept growing"
+    if excess < min(MANY_JOBS, pile.completed):
+        return "most jobs complete"
+    if delays.usual.jobs < STEADY_JOBS:
+        return "too few jobs have run to know what is usual"
+    if pile.totals.mean > PEAK_FACTOR * delays.usual.mean:
+        return None
+    knows_a_week = pile.since - delays.since >= 7 * DAY
+    if knows_a_week and pile.most_jobs >= HUGE_FACTOR * delays.usual_peak + MANY_JOBS:
+        return None
+    return "jobs are delayed for as long as usual"
+
+
+def _describe(context: QueueContext, pile: Pile, delayed: int) -> Diagnosis:
+    queue = context.queue.queue
+    period = lasting(context.now - pile.since)
+    evidence = [
+        f"{jobs_are(delayed)} delayed, and the usual peak is {context.record.delays.usual_peak:,}",
+        f"{counted(pile.completed, 'job')} completed in the last {period}",
+    ]
+    if retrying := context.activity.retrying:
+        evidence.append(f"{retrying:,} of the delayed jobs have already had an attempt")
+    causes = [
+        "jobs are added with a longer delay than intended, for example in the wrong unit",
+        "attempts fail, and the jobs wait for a long backoff",
+        "the processor keeps postponing jobs with moveToDelayed()",
+    ]
+    if context.queue.after.is_of_bull:
+        causes.append("the queue's rate limit is too low")
+    find = queue_task(context.commands, "find", queue, "--state", "delayed")
+    return Diagnosis(
+        PILING_UP,
+        Severity.SERIOUS,
+        "delayed jobs are piling up",
+        f"{queue}: {sentences(*evidence)}",
+        possible(causes),
+        steps(
+            step("list the delayed jobs, and check where they come from", find),
+            f"if this is intended, pass {expected.ignoring(queue, PILING_UP)}",
+        ),
+        since=pile.since,
+    )

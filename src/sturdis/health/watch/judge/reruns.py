@@ -1,0 +1,81 @@
+"""Builds the commands that run the jobs of an incident again.
+
+The invariant: a command that changes jobs selects no job outside the incident. Running a job twice
+can charge a card twice, so a command is limited to the incident's job name, error and period. The
+times are absolute, because an alert may be read days later.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+
+from sturdis.health.doctor.judge.advice import queue_task
+from sturdis.health.verify.checks.advice import step
+from sturdis.health.watch.activity import ANY_ERROR, AffectedJobs
+from sturdis.health.watch.notices import shown_time
+from sturdis.model.bullmq.queues import Queue
+from sturdis.model.commands import Commands
+
+CLOCK_SECONDS = 1
+"""Widens a period, since events have the server's time and jobs have their worker's."""
+
+
+def selectable(name: str) -> str:
+    """Return a job name for `--name`; empty if it was grouped or shortened."""
+    return "" if "*" in name or name.endswith("…") else name
+
+
+def find_step(
+    purpose: str, queue: Queue, commands: Commands, jobs: AffectedJobs, state: str
+) -> str:
+    """Return a step that lists the jobs of a period with their errors. It only reads."""
+    filters = _filters(jobs.name, ANY_ERROR, jobs.since, jobs.until)
+    return step(purpose, queue_task(commands, "find", queue, "--state", state, *filters))
+
+
+def retry_step(
+    purpose: str, queue: Queue, commands: Commands, affected: Iterable[AffectedJobs]
+) -> str:
+    """Return a step that retries the failed jobs; empty if they cannot be told from others."""
+    known = [jobs for jobs in affected if jobs.signatures]
+    retries = [queue_task(commands, "retry", queue, *filters) for filters in _selections(known)]
+    return step(purpose, *retries) if retries else ""
+
+
+def promote_step(
+    purpose: str, queue: Queue, commands: Commands, affected: Sequence[AffectedJobs]
+) -> str:
+    """Return a step that ends the backoff of the jobs.
+
+    Their error may be unknown, since these jobs will get another attempt anyway.
+    """
+    known = [jobs for jobs in affected if jobs.signatures]
+    selections = _selections(known or affected)
+    return step(
+        purpose, *(queue_task(commands, "promote", queue, *filters) for filters in selections)
+    )
+
+
+def _selections(affected: Sequence[AffectedJobs]) -> Iterator[list[str]]:
+    """Yield the filters of one command for each job name and error, without overlaps."""
+    of_all_names = {error for jobs in affected if not jobs.name for error in jobs.signatures}
+    groups: dict[tuple[str, str], list[AffectedJobs]] = {}
+    for jobs in affected:
+        for error in jobs.signatures or (ANY_ERROR,):
+            name = "" if error in of_all_names else jobs.name
+            groups.setdefault((name, error), []).append(jobs)
+    for (name, error), group in groups.items():
+        since = min(jobs.since for jobs in group)
+        until = max(jobs.until or math.inf for jobs in group)
+        yield _filters(name, error, since, until if math.isfinite(until) else None)
+
+
+def _filters(name: str, error: str, since: float, until: float | None) -> list[str]:
+    filters = []
+    if name:
+        filters += ["--name", name]
+    if error:
+        filters += ["--signature", error]
+    filters += ["--failed-after", shown_time(math.floor(since) - CLOCK_SECONDS)]
+    if until is not None:
+        filters += ["--failed-before", shown_time(math.ceil(until) + CLOCK_SECONDS)]
+    return filters

@@ -1,0 +1,74 @@
+"""Finds what `doctor` would call critical although no alert is open, for the dashboard.
+
+Alerts wait out a deployment, and accept a failure rate that is usual. The dashboard must still not
+say that all is well then. Most rounds do not run doctor on a queue, so the counts stand in for it.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.history import FEW
+from sturdis.health.doctor.judge.advice import jobs_are, queue_task
+from sturdis.health.doctor.judge.outcomes import FAILED_SECONDS, MIN_COMPLETED_SINCE
+from sturdis.health.verify.checks.advice import step
+from sturdis.health.watch.judge.queue_context import QueueContext
+from sturdis.health.watch.notices import symptom_of
+from sturdis.health.watch.rounds import Round
+from sturdis.health.watch.stats.record import LATEST_OUTCOMES
+from sturdis.model.report import Severity
+
+FAILING_SHARE = 0.4
+"""Lower than doctor's limit, because doctor samples slightly different jobs."""
+
+
+def from_counts(context: QueueContext) -> Iterator[Diagnosis]:
+    """Yield the critical findings that a queue's counts show without running doctor on it."""
+    queue = context.queue
+    if context.lacks_workers and not queue.after.is_paused:
+        yield Diagnosis(
+            "workers.none",
+            Severity.CRITICAL,
+            "jobs are waiting, but no worker is connected",
+            f"{queue.name}: {jobs_are(queue.after.waiting)} waiting",
+            "A deployment may be replacing the workers. An alert follows if they stay away.",
+            "if no deployment is running, start the workers",
+        )
+
+    record = context.record
+    failed = record.latest_failures.bit_count()
+    finished = min(LATEST_OUTCOMES, record.total.completed + record.total.failed)
+    has_recovered = record.latest_failures % 2**MIN_COMPLETED_SINCE == 0
+    is_old = context.now - (record.total.last_failed or 0) > FAILED_SECONDS
+    if failed >= max(FEW, FAILING_SHARE * finished) and not has_recovered and not is_old:
+        yield Diagnosis(
+            "jobs.failing",
+            Severity.CRITICAL,
+            "many jobs are failing",
+            f"{queue.name}: {failed} of the last {finished} jobs failed after all attempts",
+            "This rate is usual for the queue, or too few jobs have failed for an alert.",
+            step("list the errors", queue_task(context.commands, "show", queue.queue)),
+        )
+
+
+def critical(
+    round_: Round, earlier: Iterable[Diagnosis], current: Iterable[Diagnosis]
+) -> list[Diagnosis]:
+    """Return doctor's `current` critical findings, and the `earlier` ones of idle queues."""
+    findings = [finding for finding in current if finding.severity is Severity.CRITICAL]
+    for finding in earlier:
+        queue = round_.queues.get(finding.place)
+        activity = round_.activity.get(finding.place)
+        if queue and activity and not queue.is_examined and not activity.started:
+            findings.append(finding)
+    return findings
+
+
+def without_alert(findings: Iterable[Diagnosis], alerts: Iterable[Diagnosis]) -> list[Diagnosis]:
+    """Return one finding for each symptom and queue that has no alert."""
+    covered = {(symptom_of(alert), alert.place) for alert in alerts}
+    uncovered = []
+    for finding in findings:
+        if (key := (symptom_of(finding), finding.place)) not in covered:
+            covered.add(key)
+            uncovered.append(finding)
+    return uncovered

@@ -1,0 +1,62 @@
+"""Follows the jobs of one name that fail an attempt and wait for the next.
+
+BullMQ writes `failed` only after the last attempt, which a long backoff puts off for days. Until
+then it writes `delayed`, just as for a job that its processor postpones on purpose. Only the error
+in the job's hash tells the two apart, so it is read for a few jobs.
+"""
+
+from collections import Counter
+
+from msgspec import Struct
+
+from sturdis.health.doctor.history import FEW
+
+MIN_JOBS = 5
+"""So many jobs are an incident if they failed on a few separate occasions."""
+
+MANY_JOBS = 20
+"""So many jobs are an incident even if they failed at the same moment, as a batch does."""
+
+SAMPLED_JOBS = 20
+
+OCCASION_SECONDS = 50
+"""Failures within this time are one occasion, since a clump of them has one cause."""
+
+
+class Backoff(Struct, omit_defaults=True):
+    """The jobs that were delayed after their first attempt, since one of that name completed."""
+
+    since: float
+    """When the first of these attempts started."""
+    jobs: int = 0
+    occasions: int = 0
+    last_occasion: float = 0
+    errors: dict[str, str | None] = {}
+    """The error signatures of the first jobs by ID: empty without an error, None until read."""
+    is_incident: bool = False
+
+    def add(self, job_id: str, started: float, at: float) -> None:
+        """Count a job."""
+        self.jobs += 1
+        self.since = min(self.since, started)
+        if at - self.last_occasion >= OCCASION_SECONDS:
+            self.last_occasion = at
+            self.occasions += 1
+        if len(self.errors) < SAMPLED_JOBS:
+            self.errors[job_id] = None
+
+    @property
+    def is_large(self) -> bool:
+        """Whether there are too many jobs for bad luck."""
+        return self.jobs >= MANY_JOBS or (self.jobs >= MIN_JOBS and self.occasions >= FEW)
+
+    @property
+    def has_errors(self) -> bool:
+        """Whether most sampled jobs have failed, rather than being postponed on purpose."""
+        return 2 * sum(map(bool, self.errors.values())) > len(self.errors)
+
+    @property
+    def signatures(self) -> tuple[str, ...]:
+        """The errors that at least a third of the sampled jobs have."""
+        counts = Counter(error for error in self.errors.values() if error)
+        return tuple(error for error, jobs in counts.most_common() if 3 * jobs >= len(self.errors))

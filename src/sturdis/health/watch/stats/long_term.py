@@ -1,0 +1,36 @@
+"""A long-term average, which keeps a baseline from learning a gradual change as normal.
+
+A baseline of the last 1,000 jobs follows any change that is slow enough, and on a busy queue that
+takes only minutes. This average moves with time instead, however many jobs there are.
+"""
+
+from msgspec import Struct
+
+from sturdis.health.doctor.history import HOUR
+
+FIRST_HOURS = 24
+"""The weight of the first value."""
+
+REMEMBERED_HOURS = 14 * 24
+
+TOLERANCE = 1.25
+"""A baseline is trusted up to this multiple of its long-term average."""
+
+
+class LongTerm(Struct):
+    """The average of a baseline over about the last two weeks of hours in which jobs ran."""
+
+    value: float
+    updated: float
+    hours: int = FIRST_HOURS
+
+    def follow(self, baseline: float, at: float) -> None:
+        """Add the current baseline, at most once an hour."""
+        if at - self.updated >= HOUR:
+            self.updated = at
+            self.hours = min(self.hours + 1, REMEMBERED_HOURS)
+            self.value += (baseline - self.value) / self.hours
+
+    def limit(self, baseline: float) -> float:
+        """Return a baseline without the part that has crept in lately."""
+        return min(baseline, TOLERANCE * self.value)

@@ -1,0 +1,53 @@
+"""When delayed jobs are an incident."""
+
+import pytest
+
+from sturdis.health.watch.judge.delayed import PILING_UP
+from tests.health.watch.story import DAY, HOUR, Story
+
+pytestmark = pytest.mark.pure
+
+
+def pile_up(story, rounds, delayed, completed=0):
+    told = []
+    for _round in range(rounds):
+        for _job in range(delayed):
+            story.add_delayed(10 * HOUR)
+        told += story.steadily(1, completed) if completed else story.round()
+    return told
+
+
+@pytest.mark.parametrize(("delayed", "completed", "rounds"), [(1, 0, 20), (50, 0, 13), (4, 10, 60)])
+def test_a_growing_pile_is_reported_each_time(delayed, completed, rounds):
+    story = Story()
+    story.steadily(30)
+    for _time in range(2):
+        assert pile_up(story, rounds, delayed, completed) == [("problem", PILING_UP)]
+        story.restart()
+        assert story.steadily(150, 1) == []
+        story.delayed = 0
+        assert story.steadily(20) == [("resolved", PILING_UP)]
+
+
+def test_a_campaign_that_is_scheduled_at_once_goes_into_the_digest():
+    story = Story()
+    story.steadily(30)
+    assert pile_up(story, 2, 1000) + story.steadily(200, 1) == []
+    assert PILING_UP in story.unusual
+
+
+def test_a_queue_of_reminders_may_fill_up_from_empty_and_have_a_busy_day():
+    story = Story()
+    story.round()
+    for jobs in (1, 5):
+        assert pile_up(story, 200, jobs) == []
+        story.delayed = 0
+        story.round(after=DAY)
+
+
+def test_a_level_that_stays_for_days_becomes_the_usual_one():
+    story = Story()
+    story.steadily(30)
+    pile_up(story, 30, 10)
+    assert story.round(after=3 * DAY) + pile_up(story, 20, 1) == [("resolved", PILING_UP)]
+    assert story.told[-1].resolution_headline.startswith("Alert closed: ")

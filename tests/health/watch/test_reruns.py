@@ -1,0 +1,69 @@
+"""A command in an alert selects the jobs of its incident, and no others."""
+
+import shlex
+from random import Random
+
+import pytest
+
+from sturdis.access.bullmq.reader import Job
+from sturdis.cli.shared.durations import unix_time
+from sturdis.queues.find import Search
+from tests.health.watch.story import MINUTE, START, Story
+from tests.support.running import commands_in
+
+pytestmark = pytest.mark.pure
+
+
+def selected(advice, failures):
+    """Return the failures that the retry commands match, according to the real filters."""
+    matches = []
+    for words in map(shlex.split, commands_in(advice)):
+        if words[2] != "retry":
+            continue
+        options = dict(zip(words[4::2], words[5::2], strict=True))
+        search = Search(
+            ["failed"],
+            name=options.get("--name", ""),
+            signature=options["--signature"],
+            failed_after=unix_time(options["--failed-after"]),
+            failed_before=unix_time(options.get("--failed-before", "9999-01-01T00:00Z")),
+        )
+        matches += (job for job in failures if search.holds(job, "failed", 0))
+    return matches
+
+
+@pytest.mark.parametrize("seed", range(25))
+def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed):
+    random, story = Random(seed), Story()  # noqa: S311  no secret
+    declined, share = random.choice([0.02, 0.05, 0.2, 0.35]), random.choice([0.4, 1, 1])
+    broken_names = random.choice([["charge"], ["refund"], ["charge", "refund"]])
+
+    def run(rounds, bug_share):
+        failures = []
+        for _round in range(rounds):
+            for name in random.choices(["charge", "refund"], k=10):
+                story.now += 6
+                error = ""
+                if random.random() < declined:
+                    error = f"card {random.randrange(9999)} was declined"
+                elif name in broken_names and random.random() < bug_share:
+                    error = "a bug"
+                story.run(name, "failed" if error else "completed", error=error)
+                fields = {b"name": name.encode(), b"failedReason": error.encode()}
+                fields[b"finishedOn"] = b"%d" % (1000 * story.now)
+                failures += [Job(b"%d" % story.added, fields)] * bool(error)
+            story.round(after=0)
+        return failures
+
+    before, during, after = run(40, 0), run(40, share), run(60, 0)
+    *alerts, end = story.told
+    next_incident = run(5, 1)
+    of_the_bug = {job.id for job in during if job.fields[b"failedReason"] == b"a bug"}
+    retried = [job.id for job in selected(end.retry, before + during + after + next_incident)]
+    assert len(retried) == len(set(retried))
+    assert set(retried) <= of_the_bug
+    # Many declines among the very first jobs raise a false alert, and leave no baseline.
+    if alerts[0].at > START + 40 * MINUTE:
+        assert len(retried) >= (0.98 if share == 1 else 0.8) * len(of_the_bug)
+    for alert in alerts:
+        assert {job.id for job in selected(alert.finding.do, before + during + after)} <= of_the_bug

@@ -1,0 +1,48 @@
+"""A server that runs out of connections, recovers, and runs out again."""
+
+from random import Random
+
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
+from sturdis.health.doctor.facts import ServerActivity
+from sturdis.health.watch.judge import counters, tracking
+from sturdis.health.watch.rounds import Round
+from sturdis.model.report import Severity
+from tests.health.watch.weeks.traffic import DAY, HOUR, START, WEEK
+from tests.health.watch.weeks.world import Incident
+
+JOBS_A_MINUTE = 10
+
+
+def outages(seed, weeks):
+    """Yield two outages for each week, between 6 minutes and 5 hours apart."""
+    random = Random(seed)  # noqa: S311  no secret
+    for week in range(weeks):
+        start = START + week * WEEK + random.randint(HOUR, 6 * DAY)
+        for _outage in range(2):
+            minutes = random.randint(3, 40)
+            yield Incident("no connections", start, start + minutes, harmed=JOBS_A_MINUTE * minutes)
+            start += minutes + round(6 * 50 ** random.random())
+
+
+def _round(minute, rejected, *, is_full):
+    """A stand-in for doctor, which gets no connection during an outage."""
+    at = 60.0 * minute
+    if is_full:
+        finding = Diagnosis("clients", Severity.CRITICAL, "no connections", "", "", "")
+        return Round(at, at, Diagnoses("", [finding], ()))
+    info = {"rejected_connections": str(rejected), "maxclients": "100", "connected_clients": "9"}
+    finding = Diagnosis("clients", Severity.MINOR, "rejected earlier", "", "", "", is_over=True)
+    diagnoses = Diagnoses("", [finding] if rejected else [], ())
+    return Round(at, at, diagnoses, [ServerActivity(2.0, info, info)])
+
+
+def watch_server(incidents):
+    """Yield the notices around the outages, each with its minute."""
+    tracked, rises, rejected = {}, {}, 0
+    minutes = {at for each in incidents for at in range(each.start - HOUR, each.end + 5 * HOUR)}
+    for minute in sorted(minutes):
+        is_full = any(each.start <= minute < each.end for each in incidents)
+        rejected += is_full
+        round_ = counters.dated(_round(minute, rejected, is_full=is_full), rises)
+        tracked, notices = tracking.advance(tracked, round_, round_.diagnoses.found, 4 * 3600)
+        yield from ((minute, notice) for notice in notices)
