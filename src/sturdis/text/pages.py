@@ -1,4 +1,4 @@
-"""Styles and charts for HTML pages, which are self-contained, script-free and valid XML."""
+"""Styles and charts for HTML pages, which are self-contained and valid XML."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape

@@ -38,9 +38,7 @@ def fill(watcher: Watcher, address: str) -> None:
             queues["bull:invoices"] = Figures(WAITING * stopped // STOPPED, stopped, 0, 0, step, 0)
         memory = Memory(int((70 + 50 * load + 45 * stopped / STOPPED) * 2**20), 256 * 2**20)
         watcher.history.record(now - ago, queues, memory)
-    away = Diagnosis(
-        "server.unreachable", Severity.CRITICAL, "the server cannot be examined", *"---"
-    )
+    away = Diagnosis("server.unreachable", Severity.CRITICAL, "Redis is unreachable", *"---")
     ended = Notice("resolved", now - RESTARTED, replace(away, since=now - RESTARTED - 8 * step))
     watcher.history.record(now, {}, None, [ended])
     findings = [
@@ -62,7 +60,14 @@ def fill(watcher: Watcher, address: str) -> None:
 def _counts(queue: str, figures: Figures) -> dict[str, int]:
     failed, delayed = (47, 12) if queue == "bull:mails" else (0, 0)
     active = figures.workers
-    return {"waiting": figures.waiting, "active": active, "delayed": delayed, "failed": failed}
+    parents = 18 if queue == "bull:thumbnails" else 0
+    return {
+        "waiting": figures.waiting,
+        "active": active,
+        "delayed": delayed,
+        "failed": failed,
+        "waiting-children": parents,
+    }
 
 
 def _activity(now: float) -> dict[str, QueueActivity]:

@@ -4,7 +4,6 @@ import http.client
 import os
 import threading
 import time
-import xml.etree.ElementTree as ET
 from base64 import b64encode
 from contextlib import ExitStack, closing
 from queue import SimpleQueue
@@ -25,7 +24,7 @@ from sturdis.data.archive.stream.inventory import ArchivedChain
 from sturdis.errors import SturdisError, UsageError
 from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.watch.activity import JobFigures, QueueActivity, SchedulerFigures
-from sturdis.health.watch.history import DAY, HOUR, Figures, History, Memory
+from sturdis.health.watch.history import DAY, HOUR, History, Memory
 from sturdis.health.watch.notices import Notice
 from sturdis.health.watch.notify.dispatch import Deployment
 from sturdis.health.watch.observe.backup import ArchiveView
@@ -33,11 +32,13 @@ from sturdis.health.watch.page import content, findings
 from sturdis.health.watch.page.charts import when
 from sturdis.health.watch.page.content import CHARTED, Choice
 from sturdis.health.watch.page.server import Page
+from sturdis.health.watch.page.style import SCRIPT
 from sturdis.health.watch.run import Settings, View, Watcher
 from sturdis.health.watch.state import default_folder
 from sturdis.model.report import Severity
 from sturdis.model.target import TargetRequest
 from tests.health.watch import example
+from tests.health.watch.dashboard import IDLE, NOW, QUEUE_ROWS, parsed, problem, queue_table, texts
 from tests.support import archives, browser
 from tests.support.examining import OF_THE_MACHINE, SETTINGS
 from tests.support.faults import url_of
@@ -47,8 +48,6 @@ from tests.support.watching import waiting
 
 HOSTILE = "<img src=x onerror=\"alert('&')\">\u202e\x07"
 PRIVATE = "jane@example.com"
-NOW = 1_800_000_000.0
-IDLE = Figures(0, 0, 0, 0, 60, 1)
 
 STUCK_AND_DEAD = [
     ("DEL", "bull:reports:wait"),
@@ -58,14 +57,6 @@ STUCK_AND_DEAD = [
     ("HSET", "bull:reports:repeat:nightly", "name", "report", "pattern", "0 0 * * *", "ic", 5),
 ]
 """A parent whose child is gone, one without children, and a scheduler without its next job."""
-
-
-def parsed(page: str) -> ET.Element:
-    return ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
-
-
-def texts(root: ET.Element, path: str) -> list[str]:
-    return ["".join(one.itertext()).strip() for one in root.iterfind(path)]
 
 
 def get(page: Page, path: str = "/", **headers: str) -> tuple[int, str, http.client.HTTPMessage]:
@@ -116,17 +107,19 @@ def watcher(server, tmp_path_factory):
 def test_names_stay_text_and_jobs_stay_private(watcher):
     with Page(watcher, LOOPBACK, 0) as page:
         _status, overview, headers = get(page)
-        links = [one.get("href") for one in parsed(overview).iterfind(".//h3/a")]
+        links = [one.get("href") for one in parsed(overview).iterfind(f"{QUEUE_ROWS}/th/a")]
         others = [get(page, f"/{link}")[1] for link in links]
         asked = get(page, "/?" + urlencode(dict.fromkeys(Choice._fields, HOSTILE)))[1]
     assert "default-src 'none'" in headers["Content-Security-Policy"]
     assert len(links) == 2
     assert all(len(parsed(one).findall(".//polyline[@class='value']")) == 6 for one in others)
     for shown in (overview, *others, asked):
-        assert not {one.tag for one in parsed(shown).iter()} & {"img", "script", "link"}
+        assert not {one.tag for one in parsed(shown).iter()} & {"img", "link"}
+        assert len(parsed(shown).findall(".//script")) == 1
+        assert f"<script>{SCRIPT}</script>" in shown
         assert PRIVATE not in shown
         assert "\u202e" not in shown
-    assert "<img src=x" in "".join(texts(parsed(overview), ".//h3"))
+    assert "<img src=x" in "".join(texts(parsed(overview), f"{QUEUE_ROWS}/th"))
 
 
 @pytest.mark.tier("embedded")
@@ -218,24 +211,24 @@ def test_a_health_check_needs_no_password_and_gets_no_data(watcher):
 
 
 @pytest.mark.pure
-def test_the_page_counts_jobs_by_state_folds_healthy_queues_and_lists_the_unusual():
+def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
     view = View(
         "t",
         60,
         NOW,
         findings=[problem("a")],
-        queues={"bull:a": IDLE, "bull:b": IDLE},
-        counts={"bull:b": {"waiting": 1, "active": 2, "delayed": 500}},
+        queues={"bull:a": IDLE, "bull:b": IDLE._replace(waiting=1)},
+        counts={"bull:b": {"waiting": 1, "active": 2, "delayed": 500, "waiting-children": 7}},
         activity={"bull:b": QueueActivity(retrying=460)},
         unusual=[replace(problem("b"), what="jobs no longer arrive")],
     )
     root = parsed(content.page(view, None, NOW, Choice()))
-    (folded,) = root.iterfind(".//div[@class='queue folded']")
-    assert (
-        texts(folded, ".//p")[0].replace("\xa0", " ")
-        == "1 waiting · 2 active · 500 delayed, 460 of them retrying"
-    )
-    assert "Unusual since the last digest: jobs no longer arrive" in texts(root, ".//summary")
+    row = queue_table(root)["bull:b"]
+    columns = ("Status", "Waiting", "Active", "Delayed", "Waiting for children", "Failed")
+    assert [row[name] for name in columns] == ["ok", "1", "2", "500 460 retrying", "7", "unknown"]
+    unusual = root.find(".//section[@id='unusual']")
+    assert texts(unusual, ".//h2") == ["Unusual since the last digest"]
+    assert texts(unusual, ".//span[@class='title']") == ["bull:b: jobs no longer arrive"]
 
 
 @pytest.mark.tier("embedded")
@@ -245,8 +238,10 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
     assert "workers.none" in done.stdout
     written = (tmp_path / "ticket.html").read_text()
     root = parsed(written)
-    assert "3 waiting" in texts(root, ".//figcaption")
-    assert "workers.none" in "".join(texts(root, ".//article"))
+    assert queue_table(root)["bull:mails"]["Waiting"] == "3"
+    assert queue_table(root)["bull:mails"]["Waiting for children"] == "0"
+    assert root.find(".//script") is None
+    assert "workers.none" in "".join(texts(root, ".//details"))
     assert not [one for one in root.iter() if one.get("href") or one.get("src")]
     assert PRIVATE not in written
 
@@ -285,16 +280,11 @@ def test_a_browser_draws_the_picture_within_the_policy(tmp_path):
         one.round()
         example.fill(one, url_of(server))
         with Page(one, LOOPBACK, 0) as page:
-            size = ("--window-size=1180,1135", "--force-device-scale-factor=1.5")
+            size = ("--window-size=1180,1051", "--force-device-scale-factor=1.5")
             drawn = browser.draw(page.url, picture, tmp_path, *size)
     assert "example data" in drawn
-    assert drawn.count('<div class="queue') == len(example.QUEUES)
+    assert drawn.count('<th scope="row">') == len(example.QUEUES)
     assert "Content Security Policy" not in drawn
-
-
-def problem(queue: str = "") -> Diagnosis:
-    where = {"queue": queue, "prefix": "bull" if queue else None}
-    return Diagnosis("a.b", Severity.CRITICAL, "it is stuck", "", "", "", since=NOW - HOUR, **where)
 
 
 @pytest.mark.pure
@@ -308,7 +298,7 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
     root = parsed(content.page(view, history, NOW, Choice()))
     chart = root.find(".//svg[@aria-label='bull:a: waiting']")
     lines = [one.get("points") for one in chart.iter("polyline")]
-    assert lines == ["250,33 375,33", "750,33 875,33"]
+    assert lines == ["250,89 375,89", "750,89 875,89"]
     bands = [(one.get("class"), one.get("x"), one.get("width")) for one in chart.iter("rect")]
     assert bands == [
         ("gap", "0", "250"),
@@ -316,6 +306,13 @@ def test_a_gap_breaks_the_line_and_marks_share_its_axis(tmp_path):
         ("gap", "875", "125"),
         ("critical", "958", "42"),
         ("critical event", "500", "1"),
+    ]
+    assert texts(chart, "text") == ["0", "1"]
+    assert texts(root.find(".//div[@class='plot']"), "svg[2]/text") == [
+        "12:00",
+        "18:00",
+        "00:00",
+        "06:00",
     ]
     assert "unknown waiting" in texts(root, ".//figcaption")
 
@@ -328,7 +325,7 @@ def test_troubled_queues_come_first_and_all_are_listed():
     view = View("target", 60, NOW, findings=[problem("q999")], queues=queues)
 
     def listed(choice):
-        return texts(parsed(content.page(view, None, NOW, choice)), ".//section/div/div/h3")
+        return texts(parsed(content.page(view, None, NOW, choice)), f"{QUEUE_ROWS}/th")
 
     pages = [listed(Choice(skip=skip)) for skip in range(0, 1000, CHARTED)]
     assert pages[0][:2] == ["bull:q999", "bull:q7"]
@@ -341,18 +338,21 @@ def test_troubled_queues_come_first_and_all_are_listed():
 @pytest.mark.parametrize(
     ("view", "headline"),
     [
-        (View("t", 60), "The first round is running"),
-        (View("t", 60, NOW), "No problem now"),
-        (View("t", 60, NOW, unseen=["x"]), "No problem now, but not everything was visible"),
-        (View("t", 60, NOW - HOUR), "No round has ended for 60m"),
-        (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems now"),
+        (View("t", 60), "Running the first check"),
+        (View("t", 60, NOW), "No problems"),
+        (
+            View("t", 60, NOW, unseen=["x"]),
+            "No problems found, but not everything could be checked",
+        ),
+        (View("t", 60, NOW - HOUR), "Status unknown: no check has finished for 60m"),
+        (View("t", 60, NOW, findings=[problem("a"), problem("b")]), "2 problems"),
         (
             View("t", 60, NOW, [problem("a"), problem()], frozenset([problem("a")])),
-            "1 problem now, and 1 not confirmed by the last round",
+            "1 problem, and 1 not confirmed by the last check",
         ),
         (
             View("t", 60, NOW, [problem()], frozenset([problem()])),
-            "1 problem, not confirmed by the last round",
+            "1 problem, not confirmed by the last check",
         ),
     ],
 )
@@ -399,12 +399,13 @@ def test_the_page_has_failed_jobs_names_schedulers_and_the_board():
     )
     for choice in (Choice(), Choice(queue="bull:a")):
         root = parsed(content.page(view, None, NOW, choice))
-        failing, fine, gone, daily = (texts(row, "td") for row in root.iterfind(".//tr[td]"))
+        rows = root.iterfind(".//table[@class='jobs']//tr[td]")
+        failing, fine, gone, daily = (texts(row, "td") for row in rows)
         assert failing[0].endswith("failing bull:a")
         assert fine == ["fine bull:a", "1,200", "0", "250ms", "3s"]
         assert gone[3:] == ["unknown", "none"]
         assert daily == ["daily bull:a", "2", "0", "60m ago", "in 5m"]
-        assert "247 failed jobs" in texts(root, ".//p")
+        assert queue_table(root)["bull:a"]["Failed"] == "247"
         assert root.find(".//header//a").get("href") == "https://board.example/?a&b"
         assert root.find(".//img") is None
 
@@ -432,7 +433,7 @@ def test_the_archive_shows_ranges_gaps_and_the_proof():
         "Restorable2027-01-15 07:10:00 to 2027-01-15 07:20:00",
         "Gap2027-01-15 07:20:00 to 2027-01-15 07:30:00 (10m)",
         "Restorable2027-01-15 07:30:00 to 2027-01-15 08:00:00",
-        "Last proof2027-01-15 08:00:00, 0s ago: passed, with 5 jobs",
+        "Restore test2027-01-15 08:00:00, 0s ago: passed, with 5 jobs",
     ]
 
 
@@ -448,8 +449,8 @@ def test_page_command_undoes_an_accident_between_rounds(tmp_path):
             archives.wait_until_stored(server)
         sturdis("doctor", url_of(server), "--archive", store, "--html", str(file))
         section = parsed(file.read_text()).findall(".//section")[-1]
-        assert len(section.findall("article")) == 1
-        type_line(texts(section, "article//code")[0] + " --yes")
+        assert len(section.findall("details")) == 1
+        type_line(texts(section, "details//code")[0] + " --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20
 
 
@@ -484,7 +485,7 @@ def test_the_page_shows_exports_and_the_command_that_undoes_their_loss(tmp_path)
         assert rows["Exports"].endswith(f"from {first} to {last}")
         assert "Longest gap" in rows
         assert "Restorable" not in rows
-        (accident,) = section.findall("article")
+        (accident,) = section.findall("details")
         assert accident.get("class") == "critical"
         type_line(texts(accident, ".//code")[0] + " --yes")
         assert server.call("LLEN", "bull:mails:wait") == 20

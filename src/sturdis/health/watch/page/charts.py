@@ -6,12 +6,13 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from sturdis.health.watch.history import DAY, HOUR, STEPS, WEEK
+from sturdis.health.watch.page.scales import COUNT, Scale
 from sturdis.text import pages
 
 WIDTH = 1000
 """Units of the time axis."""
 
-TICKS = {HOUR: 600, DAY: 3 * HOUR, WEEK: DAY}
+TICKS = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
 """Seconds between the labels of each span."""
 
 LANE, BAR = 28, 5
@@ -64,9 +65,11 @@ def chart(
     height: int,
     *,
     limit: Points = (),
+    scale: Scale = COUNT,
 ) -> str:
-    """Return a chart from zero to its highest value, with its gaps and marks shaded."""
-    top = max((value or 0 for _at, value in (*points, *limit)), default=0) or 1
+    """Return a chart with labeled axes, and with its gaps and marks shaded."""
+    ticks = scale.ticks(max((value or 0 for _at, value in (*points, *limit)), default=0))
+    top = max(ticks)
 
     def y(value: float) -> float:
         # Rounding to half pixels keeps the SVG small.
@@ -78,7 +81,13 @@ def chart(
     shapes += pages.curve("limit", _steps(axis, limit, y))
     shapes += pages.curve("value", steps, height)
     shapes += _bands(axis, marks, "", 0, height)
-    return _svg(label, height, _stretched(axis, height, shapes))
+    value_axis = "".join(
+        f'<line class="grid" x2="100%" y1="{y(value):g}" y2="{y(value):g}"/>'
+        f'<text x="-6" y="{y(value) + 4:g}" text-anchor="end">{caption}</text>'
+        for value, caption in ticks.items()
+    )
+    plot = _svg(label, height, value_axis + _stretched(axis, height, shapes))
+    return f'<div class="plot">{plot}{labels(axis)}</div>'
 
 
 def _steps(axis: Axis, points: Points, y: Callable[[float], float]) -> list[pages.Step]:
@@ -109,17 +118,17 @@ def timeline(axis: Axis, lanes: Mapping[str, Sequence[Mark]]) -> str:
         shapes += _bands(axis, marks, " lane", top, BAR)
         names.append(f'<text class="name" y="{top - 5}">{pages.text(name)}</text>')
     height = LANE * len(lanes) + 4
-    return _svg("Findings and events", height, _stretched(axis, height, shapes) + "".join(names))
+    return _svg("Incidents and events", height, _stretched(axis, height, shapes) + "".join(names))
 
 
 def labels(axis: Axis) -> str:
     """Return the labels of the time axis."""
-    form = "%a %d" if axis.span == WEEK else "%H:%M"
+    form = "%a" if axis.span == WEEK else "%H:%M"
     texts = (
-        f'<text class="{"odd" if number % 2 else "even"}" x="{100 * axis.x(at) / WIDTH:g}%" y="13" '
+        f'<text x="{100 * axis.x(at) / WIDTH:g}%" y="13" '
         f'text-anchor="middle">{datetime.fromtimestamp(at, UTC):{form}}</text>'
-        for number, at in enumerate(axis.ticks)
-        if 0.04 * WIDTH < axis.x(at) < 0.96 * WIDTH  # the others would be cut off
+        for at in axis.ticks
+        if 0.05 * WIDTH < axis.x(at) < 0.95 * WIDTH  # the others would be cut off
     )
     return _svg("Time in UTC", 18, "".join(texts))
 

@@ -1,47 +1,37 @@
-"""The page: what is wrong now, what happened, and the queues, those in trouble first."""
+"""Assembles the dashboard: status, totals, problems and queues first, then their history."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from sturdis import __version__
 from sturdis.errors import OutputError
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.activity import QueueActivity
-from sturdis.health.watch.history import DAY, HOUR, WEEK, Figures, History
-from sturdis.health.watch.notices import is_problem, urgency
-from sturdis.health.watch.page import charts, findings, jobs
-from sturdis.health.watch.page.charts import Axis, Mark, when
-from sturdis.health.watch.page.style import POLICY, STYLE
+from sturdis.health.watch.history import DAY, HOUR, WEEK, History
+from sturdis.health.watch.notices import Notice, urgency
+from sturdis.health.watch.page import findings, jobs, markup, queues, status
+from sturdis.health.watch.page.charts import Axis, when
+from sturdis.health.watch.page.markup import section
+from sturdis.health.watch.page.style import POLICY, SCRIPT, STYLE
+from sturdis.health.watch.page.trends import Trends, mark_of
 from sturdis.health.watch.run import EVERY, View
 from sturdis.text import pages
 from sturdis.text.pages import text
-from sturdis.text.units import counted, human_bytes, lasting, listed, shortened
+from sturdis.text.units import lasting, shortened
 
 SPANS = {"hour": HOUR, "day": DAY, "week": WEEK}
 
 CHARTED = 20
 """Queues per page. The static HTML file lists further queues without charts."""
 
-MAX_LANES = 8
+MIN_REFRESH_SECONDS = 3
+MAX_REFRESH_SECONDS = 30
 
-LATE_SECONDS = 120
-"""The page warns of stale data once the last round is two intervals plus this old."""
-
-UNCONFIRMED, UNUSUAL = "not confirmed by the last round", "Unusual since the last digest"
-
-
-def _number(value: float) -> str:
-    return f"{value:.2g}" if 0 < value < 10 else f"{value:,.0f}"  # noqa: PLR2004  two digits
-
-
-COLUMNS: Sequence[tuple[str, Callable[[Figures], float | None], Callable[[float], str]]] = (
-    ("waiting", lambda figures: figures.waiting, _number),
-    ("oldest", lambda figures: figures.oldest, lasting),
-    ("done/min", lambda figures: figures.throughput, _number),
-    ("failed/min", lambda figures: figures.failures, _number),
-    ("workers", lambda figures: figures.workers, _number),
+_FOOTER = (
+    "<footer><small>Times are in UTC. In charts, gray means no data, a colored band is an "
+    "incident, and a vertical line is an event. Click a command to select it.</small></footer>"
 )
-"""The charts of a queue: the label, the value's getter, and its formatter."""
 
 
 class Choice(NamedTuple):
@@ -61,28 +51,48 @@ class Choice(NamedTuple):
         queue, find = query.get("queue", ""), query.get("find", "").strip()
         return cls(span if span in SPANS else "", queue, find, int(skip) if skip.isdecimal() else 0)
 
-    def link(self, label: str, *, is_current: bool = False) -> str:
+    def link(self, label: str, *, is_current: bool = False, fragment: str = "") -> str:
         """Return an HTML link to the page with these parameters."""
         query = urlencode(
             {key: value for key, value in self._asdict().items() if value}, errors="replace"
         )
         current = ' aria-current="true"' if is_current else ""
-        return f'<a href="?{text(query)}"{current}>{text(label)}</a>'
+        return f'<a href="?{text(query)}{fragment}"{current}>{text(label)}</a>'
 
 
-def page(view: View, history: History | None, now: float, choice: Choice | None = None) -> str:
-    """Return the page's HTML. Without `choice` it is static, with every queue and no links."""
+def page(
+    view: View,
+    history: History | None,
+    now: float,
+    choice: Choice | None = None,
+    *,
+    concerns: Mapping[str, str] | None = None,
+) -> str:
+    """Return the dashboard's HTML.
+
+    Without `choice` it is static: it has every queue, and no links or script. For `concerns`, see
+    `status.Assessment`.
+    """
+    health = status.Assessment(view, now, concerns or {})
     try:
-        return _Page(view, history, now, choice).html()
+        return _Page(view, health, history, now, choice).html()
     except OutputError as error:  # the findings matter most when the disk is full
-        return _Page(view, None, now, choice).html(f"{error.what}: {error.why}")
+        return _Page(view, health, None, now, choice).html(f"{error.what}: {error.why}")
 
 
 class _Page:
     def __init__(
-        self, view: View, history: History | None, now: float, choice: Choice | None
+        self,
+        view: View,
+        health: status.Assessment,
+        history: History | None,
+        now: float,
+        choice: Choice | None,
     ) -> None:
-        self._view, self._history, self._choice = view, history, choice
+        self._view = view
+        self._health = health
+        self._history = history
+        self._choice = choice
         self._queue = choice.queue if choice else ""
         self._max_items = CHARTED if choice else None
         span = SPANS.get(choice.span) if choice else None
@@ -90,123 +100,193 @@ class _Page:
             known = history.memory(WEEK, now) if history else []
             span = DAY if known and known[0][0] < now - 2 * HOUR else HOUR
         self._axis = Axis(now, span, view.every or EVERY)
-        self._events = []
-        marks = [_mark(finding, now) for finding in view.findings]
+        self._events: list[Notice] = []
+        self._resolutions: deque[Notice] = deque(maxlen=CHARTED)
+        marks = [mark_of(finding, now) for finding in health.problems if self._shows(finding)]
         for notice in history.each_notice(now - WEEK) if history else ():
-            if notice.kind == "event" and self._shows(notice.finding):
+            if notice.kind not in ("event", "resolved") or not self._shows(notice.finding):
+                continue
+            if notice.kind == "event":
                 self._events.append(notice)
-            if notice.kind in ("event", "resolved") and notice.at > now - span:
-                marks.append(_mark(notice.finding, notice.at, is_event=notice.kind == "event"))
-        self._marks = [mark for mark in marks if mark]
-        self._findings_by_queue: dict[str, list[Diagnosis]] = {}
-        # Findings that the last round confirmed come first.
-        self._sorted_findings = sorted(
-            view.findings, key=lambda finding: finding in view.unconfirmed
-        )
-        for finding in self._sorted_findings:
-            self._findings_by_queue.setdefault(finding.place, []).append(finding)
+            else:
+                self._resolutions.append(notice)
+            if notice.at > now - span:
+                marks.append(mark_of(notice.finding, notice.at, is_event=notice.kind == "event"))
+        self._trends = Trends(view, self._axis, [mark for mark in marks if mark])
 
     def _shows(self, finding: Diagnosis) -> bool:
         return not self._queue or finding.place in ("", self._queue)
 
     def html(self, *warnings: str) -> str:
-        view, now = self._view, self._axis.now
-        rank, headline = _verdict(view, now)
-        name, board = view.deployment.name, view.deployment.board
-        subject = " · ".join(filter(None, (name, view.target)))
-        body = [f'<header class="{rank}"><div class="bar"><h1>{headline}</h1>']
-        body.append(f'<a href="{text(board)}">Open bull-board</a>' if board else "")
-        body.append(f'</div><p class="dim">{text(subject)}')
+        view = self._view
+        overall = self._health.overall()
+        title = f"{overall.label} · {view.deployment.name or 'Sturdis'}"
+        content = "".join((*self._header(overall, warnings), *self._sections(), _FOOTER))
+        if not self._choice:
+            head = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}"/>'
+            return pages.document(title, STYLE, ["<main>", content, "</main>"], head)
+        refresh = reload = MIN_REFRESH_SECONDS
         if view.at:
-            every = f" · checked every {lasting(view.every)}" if self._choice else ""
-            body.append(f" · {when(view.at)} UTC{every}")
-        body.append("</p></header>")
-        cautions = (*warnings, *_delivery_troubles(view))
-        body += [f'<p class="unknown">{text(caution)}</p>' for caution in cautions]
-        body += self._findings()
-        if self._events:
-            body += _section(
-                "Events of the last week", findings.events(self._events, self._max_items)
-            )
-        body += _section(shortened(self._queue) or "Server", self._server(), self._spans())
-        if not self._queue:
-            body += _section(
-                f"Queues: {len(view.queues):,}" if view.queues else "Queues",
-                self._queues(),
-                self._search(),
-            )
-        body += self._jobs()
-        if view.archive:
-            body += _section("Archive", findings.archive(view.archive, now))
-        body.append(
-            "<footer><small>Times are in UTC. In charts, grey is a time without data, a tint is a "
-            "finding, and a line is an event. One click selects a command.</small></footer>"
-        )
-        head = f'<meta http-equiv="Content-Security-Policy" content="{POLICY}"/>'
-        if self._choice:
-            head = f'<meta http-equiv="refresh" content="{60 if view.at else 3}"/>'
-        return pages.document(f"{headline} · {name or 'Sturdis'}", STYLE, body, head)
+            refresh = min(max(round(view.every / 2), MIN_REFRESH_SECONDS), MAX_REFRESH_SECONDS)
+            reload = 60  # a full reload closes the open rows, so it is less frequent
+        head = f'<noscript><meta http-equiv="refresh" content="{reload}"/></noscript>'
+        main = f'<main data-refresh="{refresh}" data-version="{__version__}">{content}</main>'
+        return pages.document(title, STYLE, [main, f"<script>{SCRIPT}</script>"], head)
 
-    def _findings(self) -> Iterator[str]:
-        shown = [finding for finding in self._sorted_findings if self._shows(finding)]
-        yield from findings.cards(
-            (finding for finding in shown if is_problem(finding)), self._age, self._max_items
+    def _header(self, overall: status.Status, warnings: Sequence[str]) -> Iterator[str]:
+        view = self._view
+        yield f'<header class="{overall.rank}"><div class="bar">'
+        yield f'<h1 aria-live="polite">{overall.label}</h1>'
+        if board := view.deployment.board:
+            yield f'<a href="{text(board)}">Open bull-board</a>'
+        subject = " · ".join(filter(None, (view.deployment.name, view.target)))
+        yield f'</div><p class="dim"><span>{text(subject)}</span> '
+        if view.at:
+            every = f", every {lasting(view.every)}" if self._choice else ""
+            yield f"<span>Checked {when(view.at)} UTC{every}</span>"
+        yield "</p>"
+        for warning in (*warnings, *status.delivery_warnings(view), *self._recent_event()):
+            yield f'<p class="unknown">{text(warning)}</p>'
+        yield "</header>"
+
+    def _recent_event(self) -> Iterator[str]:
+        """Yield the last day's worst event, since a long queue table could hide a data loss."""
+        now = self._axis.now
+        if recent := [event for event in self._events if event.at > now - DAY]:
+            worst = max(recent, key=lambda event: (urgency(event.finding), event.at))
+            yield f"{lasting(now - worst.at)} ago: {worst.finding.what}. See the events below."
+
+    def _sections(self) -> Iterator[str]:
+        view = self._view
+        if self._queue:
+            names = [self._queue]
+            yield self._queue_summary()
+            yield section("problems", "", self._problems())
+        else:
+            matching = self._matching_queues()
+            skip = self._choice.skip if self._choice and self._choice.skip < len(matching) else 0
+            names = matching[skip:][: self._max_items]
+            yield section("totals", "", queues.totals(view))
+            yield section("problems", "", self._problems())
+            title = f"Queues ({len(view.queues):,})" if view.queues else "Queues"
+            table = (*self._table(names), *self._pagination(skip, len(matching)))
+            yield section("queues", title, table, self._search())
+        events = findings.events(self._events, self._max_items)
+        yield section("events", "Events in the last week", events)
+        yield from self._minor_findings()
+        yield section("history", "History", self._charts(names[:CHARTED]), self._spans())
+        yield section("ended", "Recently ended", findings.resolutions(self._resolutions))
+        yield from self._jobs()
+        if view.archive:
+            yield section("backup", "Backup", findings.archive(view.archive, self._axis.now))
+
+    def _problems(self) -> Iterator[str]:
+        shown = [problem for problem in self._health.problems if self._shows(problem)]
+        if self._queue:
+            return findings.cards(shown, self._health.note, self._max_items, is_open=True)
+        return findings.problems(shown, self._health.note, self._max_items)
+
+    def _minor_findings(self) -> Iterator[str]:
+        for name, title, group in (
+            ("warnings", "Configuration warnings", self._health.warnings),
+            ("unusual", "Unusual since the last digest", self._view.unusual),
+        ):
+            shown = filter(self._shows, group)
+            rows = findings.cards(shown, self._health.note, self._max_items, scope=name)
+            yield section(name, title, findings.folded(name, list(rows)))
+        reasons = (f'<p class="dim">{text(reason)}</p>' for reason in self._view.unseen)
+        yield section("unchecked", "Could not be checked", reasons)
+
+    def _queue_summary(self) -> str:
+        body = [*self._table([self._queue])]
+        if counts := self._view.counts.get(self._queue):
+            states = " · ".join(f"{count:,}\xa0{state}" for state, count in counts.items())
+            body.append(f"<p><small>Jobs by BullMQ state: {states}</small></p>")
+        back = (self._choice or Choice())._replace(queue="").link("All queues")
+        return section("queues", shortened(self._queue), body, back)
+
+    def _table(self, names: Sequence[str]) -> Iterator[str]:
+        if names:
+            yield from queues.table(self._view, names, self._health, self._link)
+        elif self._choice and self._choice.find:
+            yield '<p class="dim">No queue matches your search.</p>'
+        else:
+            yield '<p class="dim">No queues found so far.</p>'
+
+    def _matching_queues(self) -> list[str]:
+        names = {*self._view.queues, *self._health.by_queue}
+        if not self._view.queues and self._history:  # Redis is unreachable: show what led to it
+            names |= self._history.last_queues()
+        wanted = self._choice.find.casefold() if self._choice else ""
+        return sorted((name for name in names if wanted in name.casefold()), key=self._sort_key)
+
+    def _sort_key(self, name: str) -> tuple[int, int, float, str]:
+        """Sort queues by their worst finding, then the busiest first."""
+        worst = max(map(urgency, self._health.by_queue.get(name, ())), default=0)
+        figures = self._view.queues.get(name)
+        return (
+            -worst,
+            -figures.waiting if figures else 0,
+            -(figures.throughput or 0) if figures else 0,
+            name,
         )
-        risks = [finding for finding in shown if not is_problem(finding)]
-        unusual = [finding for finding in self._view.unusual if self._shows(finding)]
-        for label, group in ((counted(len(risks), "standing risk"), risks), (UNUSUAL, unusual)):
-            if group:
-                names = listed(list(dict.fromkeys(finding.what for finding in group)), 2)
-                yield "<details>" if self._choice and not self._queue else '<details open="">'
-                yield f"<summary>{label}: {text(names)}</summary>"
-                yield from findings.cards(group, self._age, self._max_items)
-                yield "</details>"
-        for reason in self._view.unseen:
-            yield f'<p class="dim">Not seen: {text(reason)}</p>'
+
+    def _pagination(self, skip: int, total: int) -> Iterator[str]:
+        if not self._choice or total <= CHARTED:
+            return
+        end = min(skip + CHARTED, total)
+        yield f'<div class="bar"><span class="dim">{skip + 1:,} to {end:,} of {total:,}</span><nav>'
+        if skip:
+            yield self._choice._replace(skip=max(0, skip - CHARTED)).link("Previous")
+        if end < total:
+            yield self._choice._replace(skip=end).link("Next")
+        yield "</nav></div>"
+
+    def _charts(self, names: Sequence[str]) -> Iterator[str]:
+        memory = self._trends.memory(self._history) if self._history else ""
+        if server := self._trends.timeline() + memory:
+            yield f'<div class="charts">{server}</div>'
+        if not self._history:
+            return
+        for name in names:
+            summary = f'<b class="title">{text(name)}</b>'
+            charts = self._trends.queue(self._history, name)
+            yield markup.expandable(
+                f"charts {name}", "queue", summary, charts, is_open=name == names[0]
+            )
 
     def _jobs(self) -> Iterator[str]:
-        activity, max_rows = self._view.activity, self._max_items
+        activity = self._view.activity
+        max_rows = self._max_items
         if self._queue:
             activity = {name: counts for name, counts in activity.items() if name == self._queue}
             max_rows = None
         since = min((counts.since for counts in activity.values()), default=0)
         period = f"<small>counted since {when(since)}</small>" if since else ""
         if table := jobs.names(activity, self._link, max_rows):
-            yield from _section("Jobs by name", table, period)
-        # Judge lateness as of the last round, since nothing newer is known.
+            yield section("jobs", "Jobs by name", table, period)
+        # Judge lateness as of the last check, since nothing newer is known.
         if table := jobs.schedulers(
             activity, self._link, max_rows, self._view.at or self._axis.now
         ):
-            yield from _section("Schedulers", table)
+            yield section("schedulers", "Schedulers", table)
 
     def _link(self, queue: str) -> str:
         choice = self._choice
         return Choice(choice.span, queue).link(shortened(queue)) if choice else text(queue)
 
-    def _counts(self, queue: str) -> str:
-        """Return the jobs that a queue holds in each state, as markup."""
-        if (counts := self._view.counts.get(queue)) is None:
-            return ""
-        retrying = self._view.activity.get(queue, QueueActivity()).retrying
-        states = [f"{counts.get(key, 0):,}\xa0{key}" for key in ("waiting", "active", "delayed")]
-        states[-1] += f", {retrying:,} of them retrying" if retrying else ""
-        failed = counts.get("failed", 0)
-        kept = f'<p class="{"failed" if failed else "dim"}">{counted(failed, "failed job")}</p>'
-        return f'<p class="dim">{" · ".join(states)}</p>{kept}'
-
-    def _age(self, finding: Diagnosis) -> str:
-        if finding in self._view.unconfirmed:
-            return UNCONFIRMED
-        return f"for {lasting(self._axis.now - finding.since)}" if finding.since else ""
-
     def _spans(self) -> str:
         if not (choice := self._choice):
             (name,) = (name for name, span in SPANS.items() if span == self._axis.span)
             return f"<small>the last {name}</small>" if self._history else ""
-        links = [choice._replace(queue="").link("All queues")] if self._queue else []
+        links = []
         for name, span in SPANS.items():
             is_current = span == self._axis.span
-            links.append(choice._replace(span=name).link(name.title(), is_current=is_current))
+            links.append(
+                choice._replace(span=name).link(
+                    name.title(), is_current=is_current, fragment="#history"
+                )
+            )
         return f"<nav>{''.join(links)}</nav>"
 
     def _search(self) -> str:
@@ -217,165 +297,3 @@ class _Page:
             f'name="find" value="{text(choice.find)}" placeholder="Find a queue" '
             'aria-label="Find a queue"/></form>'
         )
-
-    def _server(self) -> Iterator[str]:
-        axis, memory = self._axis, self._view.memory
-        marks = [mark for mark in self._marks if not self._queue or mark.place in ("", self._queue)]
-        if lanes := self._lanes(marks):
-            yield charts.timeline(axis, lanes)
-            yield "" if self._history else charts.labels(axis)
-        if self._queue:
-            yield self._counts(self._queue)
-            yield from self._figures(self._queue, 70)
-        value, limit = "unknown", ""
-        if memory:
-            value, limit = human_bytes(memory.used), "no limit"
-            if memory.limit:
-                limit = f"{memory.used / memory.limit:.0%} of {human_bytes(memory.limit)}"
-        yield f"<figure><figcaption><span><b>{value}</b> <small>memory</small></span>"
-        yield f"<small>{limit}</small></figcaption>"
-        if self._history:
-            points = self._history.memory(axis.span, axis.now)
-            used = [(at, point.used if point else None) for at, point in points]
-            limits = [(at, point.limit or None if point else None) for at, point in points]
-            server_wide = [mark for mark in marks if not mark.place]
-            yield charts.chart(axis, used, server_wide, "Memory and its limit", 56, limit=limits)
-        yield "</figure>"
-        if self._history:
-            yield charts.labels(axis)
-
-    def _lanes(self, marks: Sequence[Mark]) -> dict[str, list[Mark]]:
-        groups: dict[str, list[Mark]] = {}
-        for mark in sorted(marks, key=lambda mark: -mark.end):
-            is_named = mark.what in groups or len(groups) < MAX_LANES
-            groups.setdefault(mark.what if is_named else "others", []).append(mark)
-        lanes = {}
-        for what, group in groups.items():
-            first, *others = {mark.place for mark in group}
-            places = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
-            lanes[f"{places}: {what}" if places else what] = group
-        if archive := self._view.archive:
-            ranges = [
-                Mark("well", chain.begin_ms / 1000, chain.end_ms / 1000, "restorable")
-                for chain in archive.chains
-                if not chain.problems and chain.end_ms / 1000 > self._axis.now - self._axis.span
-            ]
-            age = lasting(self._axis.now - archive.at)
-            lanes |= {f"restorable from the archive, as read {age} ago": ranges} if ranges else {}
-        return lanes
-
-    def _queues(self) -> Iterator[str]:
-        view, choice = self._view, self._choice
-        names = set(view.queues) | {place for place in self._findings_by_queue if place}
-        if not view.queues and self._history:  # the server is out of reach: show what led to it
-            names |= self._history.last_queues()
-        ordered = sorted(names, key=self._sort_key)
-        if choice:
-            ordered = [name for name in ordered if choice.find.casefold() in name.casefold()]
-        skip = choice.skip if choice and choice.skip < len(ordered) else 0
-        for number, name in enumerate(ordered[skip:][: self._max_items]):
-            # A phone folds a healthy queue to its counts; the link opens the rest.
-            folded = " folded" if choice and name not in self._findings_by_queue else ""
-            yield f'<div class="queue{folded}"><div><h3>{self._link(name)}</h3>'
-            for finding in self._findings_by_queue.get(name, ())[:2]:
-                what = (
-                    f"{finding.what} ({UNCONFIRMED})"
-                    if finding in view.unconfirmed
-                    else finding.what
-                )
-                rank = "minor" if finding in view.unconfirmed else finding.severity.value
-                yield f'<span class="tag {rank}">{text(what)}</span>'
-            yield f"{self._counts(name)}</div>"
-            yield from self._figures(name, 34 if number < CHARTED else 0)
-            yield "</div>"
-        if not ordered:
-            yield '<p class="dim">No queue is known.</p>'
-        if choice and len(ordered) > CHARTED:
-            end = min(skip + CHARTED, len(ordered))
-            yield f'<div class="bar"><span class="dim">{skip + 1:,} to {end:,} of {len(ordered):,}'
-            yield "</span><nav>"
-            yield choice._replace(skip=max(0, skip - CHARTED)).link("Previous") if skip else ""
-            yield choice._replace(skip=end).link("Next") if end < len(ordered) else ""
-            yield "</nav></div>"
-
-    def _sort_key(self, name: str) -> tuple[int, int, float, str]:
-        """Sort queues by their worst finding, then the busiest first."""
-        worst = max(map(urgency, self._findings_by_queue.get(name, ())), default=0)
-        figures = self._view.queues.get(name)
-        return (
-            -worst,
-            -figures.waiting if figures else 0,
-            -(figures.throughput or 0) if figures else 0,
-            name,
-        )
-
-    def _figures(self, name: str, height: int) -> Iterator[str]:
-        """Yield the figures of a queue; unless the height is 0, each with its chart."""
-        axis, history, current = self._axis, self._history, self._view.queues.get(name)
-        past = history.queue(name, axis.span, axis.now) if history and height else []
-        marks = [mark for mark in self._marks if mark.place in ("", name)] if past else []
-        for label, read, format_value in COLUMNS:
-            value = read(current) if current else None
-            shown = "<small>unknown</small>" if value is None else f"<b>{format_value(value)}</b>"
-            yield f"<figure><figcaption><span>{shown} <small>{label}</small></span>"
-            points = [(at, read(point) if point else None) for at, point in past]
-            top = max((point or 0 for _at, point in points), default=0)
-            if top > (value or 0) and (value is None or format_value(top) != format_value(value)):
-                yield f"<small>max {format_value(top)}</small>"
-            yield "</figcaption>"
-            yield charts.chart(axis, points, marks, f"{name}: {label}", height) if past else ""
-            yield "</figure>"
-
-
-def _section(title: str, body: Iterable[str], beside: str = "") -> list[str]:
-    return [f'<section><div class="bar"><h2>{text(title)}</h2>{beside}</div>', *body, "</section>"]
-
-
-def is_stale(view: View, now: float) -> bool:
-    """Return whether the rounds have stopped."""
-    return view.at is not None and now - view.at > 2 * view.every + LATE_SECONDS
-
-
-def _verdict(view: View, now: float) -> tuple[str, str]:
-    """Return the CSS class and the text of the headline."""
-    if view.at is None:
-        return "minor", "The first round is running"
-    if is_stale(view, now):
-        return "serious", f"No round has ended for {lasting(now - view.at)}"
-    if problems := [finding for finding in view.findings if is_problem(finding)]:
-        rank = max(problems, key=urgency).severity.value
-        unconfirmed = sum(problem in view.unconfirmed for problem in problems)
-        if unconfirmed == len(problems):
-            return rank, f"{counted(unconfirmed, 'problem')}, {UNCONFIRMED}"
-        more = f", and {unconfirmed:,} {UNCONFIRMED}" if unconfirmed else ""
-        return rank, f"{counted(len(problems) - unconfirmed, 'problem')} now{more}"
-    if reservation := _reservation(view):
-        return "minor", f"No problem now, but {reservation}"
-    return "well", "No problem now"
-
-
-def _reservation(view: View) -> str:
-    """Return why the headline is not green although there is no problem; empty if it is."""
-    if view.unseen:
-        return "not everything was visible"
-    if any(_delivery_troubles(view)):
-        return "you may not be told of one"
-    return counted(len(view.findings), "standing risk") if view.findings else ""
-
-
-def _delivery_troubles(view: View) -> Iterator[str]:
-    if view.silenced_until:
-        yield f"Messages are silenced until {when(view.silenced_until)} UTC."
-    if not view.is_delivered:
-        yield "A message could not be delivered. The output of watch says why."
-    if view.is_heartbeat_lost:
-        yield "The last heartbeat failed. The output of watch says why."
-
-
-def _mark(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
-    """Return the chart mark of an event or a problem; None for a standing risk."""
-    if is_event:
-        return Mark(f"{finding.severity.value} event", end, end, finding.what, finding.place)
-    if is_problem(finding) and finding.since:
-        return Mark(finding.severity.value, finding.since, end, finding.what, finding.place)
-    return None

@@ -1,21 +1,30 @@
-"""The parts of the page that are text: findings, events and the archive, with their commands."""
+"""The dashboard's rows that expand: findings, events and the backup, with their commands."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
-from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.watch.notices import Notice
+from sturdis.health.doctor.diagnosis import LESS_LIKELY, POSSIBLE, Diagnosis
+from sturdis.health.watch.notices import Notice, key_of
 from sturdis.health.watch.observe.backup import ArchiveView
+from sturdis.health.watch.page import markup
 from sturdis.health.watch.page.charts import when
 from sturdis.model.commands import PLAIN
 from sturdis.text import pages
 from sturdis.text.pages import text
 from sturdis.text.pasteable import COMMAND_INDENT, split_commands
-from sturdis.text.units import lasting, listed, shortened
+from sturdis.text.units import capitalized, counted, lasting, listed, shortened
 
 MAX_LISTED = 10
 """Maximum number of restorable ranges, and of losses, that the page lists."""
+
+VISIBLE_ROWS = 3
+"""A longer list is collapsed after this many rows, to keep the queues on the first screen."""
+
+_CAUSE_HEADING = re.compile(rf"(Likely cause:|{POSSIBLE}s?:|{LESS_LIKELY})")
+
+Note = Callable[[Diagnosis], str]
+"""Returns the text at the end of a finding's row, such as its age."""
 
 
 def advice(do: str) -> str:
@@ -25,12 +34,12 @@ def advice(do: str) -> str:
 
 def _advice_line(line: str) -> str:
     if line.startswith(COMMAND_INDENT):
-        return f"<code>{text(line.removeprefix(COMMAND_INDENT))}</code>"
+        return _command(line.removeprefix(COMMAND_INDENT))
     parts: list[str] = []
     for prose, command in split_commands(line):
         is_alternative = bool(parts) and prose.startswith("; ")  # it gets a line of its own
         parts.append(_prose(f"\n{prose[2:]}" if is_alternative else prose))
-        parts.append(f"<code>{text(command)}</code>" if command else "")
+        parts.append(_command(command) if command else "")
     return "".join(parts)
 
 
@@ -38,68 +47,152 @@ def _prose(words: str) -> str:
     return text(re.sub(" {3,}", " ", words))
 
 
-def cards(
-    findings: Iterable[Diagnosis], note: Callable[[Diagnosis], str], limit: int | None
-) -> Iterator[str]:
-    """Yield an HTML card per problem: its first queue in full, and up to `limit` collapsed."""
+def _command(command: str) -> str:
+    return f'<code>{text(command)}</code><button class="copy" aria-label="Copy"></button>'
+
+
+def problems(findings: Sequence[Diagnosis], note: Note, limit: int | None) -> Iterator[str]:
+    """Yield the rows of current problems, which are given worst first."""
+    groups = _grouped(findings)
+    # A server problem has no row in the queue table, so the worst one always leads.
+    server_problem = next((group for group in groups if not group[0].place), None)
+    groups.sort(key=lambda group: group is not server_problem)
+    collapsed = [finding for group in groups[VISIBLE_ROWS:] for finding in group]
+    label = counted(len(collapsed), "more problem")
+    if on_server := sum(not finding.place for finding in collapsed):
+        label += f", including {counted(on_server, 'server problem')}"
+    rows = cards((finding for group in groups for finding in group), note, limit)
+    return folded("problems", list(rows), label)
+
+
+def folded(name: str, rows: Sequence[str], label: str = "") -> Iterator[str]:
+    """Yield the first rows of the list `name`, and one row that expands to the rest."""
+    yield from rows[:VISIBLE_ROWS]
+    if rest := rows[VISIBLE_ROWS:]:
+        yield markup.expandable(name, "more", label or f"{len(rest):,} more", rest)
+
+
+def _grouped(findings: Iterable[Diagnosis]) -> list[list[Diagnosis]]:
     groups: dict[tuple[object, ...], list[Diagnosis]] = {}
     for finding in findings:
         groups.setdefault((finding.id, finding.severity, finding.what), []).append(finding)
-    for first, *others in groups.values():
-        named = (finding.place or finding.node for finding in (first, *others))
-        places = [shortened(place) for place in named if place]
-        title = f"{first.what}: {listed(places, 3)}" if places else first.what
+    return list(groups.values())
+
+
+def cards(
+    findings: Iterable[Diagnosis],
+    note: Note,
+    limit: int | None,
+    *,
+    scope: str = "",
+    is_open: bool = False,
+) -> Iterator[str]:
+    """Yield one HTML row per finding. Queues with the same finding share a row.
+
+    Args:
+        findings: The findings, in order.
+        note: Returns the text at the end of a row.
+        limit: How many queues a shared row lists; None lists all.
+        scope: Distinguishes these rows from others on the page for the same findings.
+        is_open: Whether the rows start expanded.
+    """
+    for group in _grouped(findings):
+        rows = [_row(finding, note(finding), scope, is_open=is_open) for finding in group[:limit]]
+        if len(group) == 1:
+            yield from rows
+            continue
+        if unlisted := len(group) - len(rows):
+            rows.append(f'<p class="dim">{unlisted:,} more: open a queue to see its details.</p>')
+        first = group[0]
         rank = first.severity.value
-        yield f'<article class="{rank}"><div class="bar"><h3>{text(title)}</h3><small>'
-        yield text(" · ".join(filter(None, (note(first), first.id))))
-        yield f' · <span class="tag">{rank}</span></small></div>{_explained(first)}'
-        if others:
-            yield f"<details><summary>{len(others):,} more</summary>"
-            for finding in others[:limit]:
-                place = text(finding.place or finding.node)
-                yield f"<h3>{place} <small>{text(note(finding))}</small></h3>"
-                yield _explained(finding)
-            if limit and others[limit:]:
-                yield '<p class="dim">For any other queue, open it in the list below.</p>'
-            yield "</details>"
-        yield "</article>"
+        subject = counted(len(group), "queue" if first.place else "finding")
+        places = [shortened(finding.place or finding.node) for finding in group]
+        what = f"{first.what} ({listed(places, 3)})" if all(places) else first.what
+        has_one_note = len(set(map(note, group))) == 1
+        summary = _summary(
+            markup.tag(rank, rank), subject, what, note(first) if has_one_note else ""
+        )
+        identity = f"{scope} {first.id} {first.what}"
+        yield markup.expandable(identity, f"{rank} group", summary, rows, is_open=is_open)
 
 
-def _explained(finding: Diagnosis) -> str:
-    return (
-        f"<dl><dt>Seen</dt><dd>{text(finding.seen)}</dd><dt>Why</dt><dd>{_prose(finding.why)}</dd>"
-        f"<dt>Do</dt><dd>{advice(finding.do)}</dd></dl>"
-    )
+def _row(finding: Diagnosis, note: str, scope: str, *, is_open: bool) -> str:
+    rank = finding.severity.value
+    summary = _summary(markup.tag(rank, rank), finding.place or finding.node, finding.what, note)
+    details = _definitions(_explanation(finding))
+    return markup.expandable(scope + key_of(finding), rank, summary, details, is_open=is_open)
+
+
+def _summary(tag: str, subject: str, what: str, note: str) -> str:
+    title = text(what)
+    if subject:
+        title = f"<b>{text(shortened(subject))}:</b> {text(what)}"
+    return f'{tag} <span class="title">{title}</span> <small>{text(note)}</small>'
+
+
+def _explanation(finding: Diagnosis) -> Iterator[tuple[str, str]]:
+    yield "Evidence", text(finding.seen)
+    # Only what the rule itself calls a cause is labeled as one.
+    introduction, *causes = _CAUSE_HEADING.split(finding.why)
+    yield "Explanation", _prose(introduction.strip())
+    for heading, cause in zip(causes[::2], causes[1::2], strict=True):
+        yield heading.removesuffix(":"), _prose(capitalized(cause.strip()))
+    yield "Fix", advice(capitalized(finding.do))
+    yield "Finding ID", text(finding.id)
+
+
+def _definitions(entries: Iterable[tuple[str, str]]) -> Iterator[str]:
+    yield "<dl>"
+    yield from (f"<dt>{label}</dt><dd>{content}</dd>" for label, content in entries if content)
+    yield "</dl>"
 
 
 def events(notices: Sequence[Notice], limit: int | None) -> Iterator[str]:
-    """Yield the HTML of restarts, failovers, flushes and losses. Older ones are collapsed."""
-    rounds: dict[float, list[Diagnosis]] = {}
+    """Yield the rows of restarts, failovers, flushes and data losses, newest first."""
+    by_time: dict[float, list[Diagnosis]] = {}
     for notice in reversed(notices):
-        rounds.setdefault(notice.at, []).append(notice.finding)
-    for number, (at, findings) in enumerate(list(rounds.items())[:limit]):
-        if number == 1:
-            yield "<details><summary>Earlier events</summary>"
-        yield from cards(findings, dict.fromkeys(findings, when(at)).__getitem__, limit)
-    if len(rounds) > 1:
-        yield "</details>"
+        by_time.setdefault(notice.at, []).append(notice.finding)
+    rows: list[str] = []
+    for at, findings in list(by_time.items())[:limit]:
+        times = dict.fromkeys(findings, when(at))
+        rows += cards(findings, times.__getitem__, limit, scope=f"event {at}")
+    return folded("events", rows, "Earlier events")
+
+
+def resolutions(notices: Sequence[Notice]) -> Iterator[str]:
+    """Yield the rows of findings that have ended, newest first."""
+    rows = []
+    for notice in reversed(notices):
+        finding = notice.finding
+        what = f"{notice.ending} (was: {finding.what})"
+        summary = _summary("", finding.place or finding.node, what, when(notice.at))
+        entries = (
+            ("Duration", lasting(notice.at - finding.since) if finding.since else ""),
+            ("Details", text(notice.note)),
+            ("Retry", _command(notice.retry) if notice.retry else ""),
+            ("Finding ID", text(finding.id)),
+        )
+        identity = f"ended {notice.at} {notice.key}"
+        rows.append(markup.expandable(identity, "minor", summary, _definitions(entries)))
+    return folded("ended", rows)
 
 
 def archive(view: ArchiveView, now: float) -> Iterator[str]:
-    """Yield the HTML of the restorable ranges, the last test restore, and recent losses."""
-    yield pages.facts((("Store", view.address), *_ranges(view), *_checks(view, now)))
-    missing = [accident for accident in view.accidents if accident.is_missing]
-    others = [accident for accident in view.accidents if not accident.is_missing]
-    for accident in (*missing, *others)[:MAX_LISTED]:
-        yield f'<article class="{"critical" if accident.is_missing else "minor"}"><div class="bar">'
-        yield f"<h3>{text(accident.what)}</h3><small>{when(accident.at)}</small></div>"
-        yield f"<dl><dt>Do</dt><dd>{advice(accident.do)}</dd></dl></article>"
+    """Yield the HTML of the restorable ranges, the last restore test, and recent data losses."""
+    yield pages.facts((("Location", view.address), *_ranges(view), *_checks(view, now)))
+    missing_first = sorted(view.accidents, key=lambda loss: not loss.is_missing)
+    for loss in missing_first[:MAX_LISTED]:
+        rank = "critical" if loss.is_missing else "minor"
+        tag = markup.tag(rank, "data loss") if loss.is_missing else ""
+        summary = _summary(tag, "", loss.what, when(loss.at))
+        fix = _definitions([("Fix", advice(loss.do))])
+        yield markup.expandable(f"loss {loss.at}", rank, summary, fix, is_open=loss.is_missing)
     hints = []
     if view.exports or view.chains[MAX_LISTED:]:
-        hints.append(f"{PLAIN.sturdis('archive', 'list', view.address)}    lists all points")
+        hints.append(f"{PLAIN.sturdis('archive', 'list', view.address)}    lists restore points")
     if view.accidents[MAX_LISTED:] or not view.is_searched:
         log = PLAIN.sturdis("archive", "log", view.address, "--accidents")
-        hints.append(f"{log}    lists all accidents; not all are shown here")
+        hints.append(f"{log}    lists all data losses, including any not shown here")
     yield from (f"<p>{advice(hint)}</p>" for hint in hints)
 
 
@@ -127,9 +220,9 @@ def _gap(begin: float, end: float) -> str:
 def _checks(view: ArchiveView, now: float) -> Iterator[tuple[str, str]]:
     if proof := view.proof:
         at = proof.time_ms / 1000
-        passed = f"passed, with {proof.jobs:,} jobs"
+        passed = f"passed, with {counted(proof.jobs, 'job')}"
         result = f"failed: {'; '.join(proof.differences)}" if proof.differences else passed
-        yield "Last proof", f"{when(at)}, {lasting(now - at)} ago: {result}"
+        yield "Restore test", f"{when(at)}, {lasting(now - at)} ago: {result}"
     elif not view.error:
-        yield "Last proof", "none; no test restore is recorded"
-    yield ("Not read", view.error) if view.error else ("Read at", when(view.at))
+        yield "Restore test", "none recorded"
+    yield ("Read error", view.error) if view.error else ("Checked", when(view.at))

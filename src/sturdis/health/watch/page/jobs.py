@@ -1,19 +1,15 @@
-"""The tables of the page: job names and schedulers, those in trouble first."""
+"""The tables of the page: job names and schedulers, problems first."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from sturdis.health.watch.activity import UNNAMED, JobFigures, QueueActivity, SchedulerFigures
 from sturdis.health.watch.page.charts import when
+from sturdis.health.watch.page.markup import UNKNOWN, QueueLink, key
 from sturdis.text.pages import text
 from sturdis.text.units import lasting, shortened
 
 LATE_SECONDS = 60
 """How long a run may be overdue before it is marked."""
-
-UNKNOWN = '<span class="dim">unknown</span>'
-
-QueueLink = Callable[[str], str]
-"""Returns the markup for the name of a queue."""
 
 
 def names(
@@ -28,10 +24,14 @@ def names(
     entries.sort(key=lambda entry: (not entry[2].is_failing, -entry[2].completed - entry[2].failed))
     rows = []
     for queue, name, jobs in entries[:max_rows]:
-        title = "(name not known)" if name == UNNAMED else shortened(name)
+        title = "(unknown name)" if name == UNNAMED else shortened(name)
         cells = _first_cells(title, link(queue), "failing" if jobs.is_failing else "", jobs)
         rows.append((*cells, _span(jobs.wait), _span(jobs.duration)))
-    return [*_table(("job name", "done", "failed", "usual wait", "usual run"), rows, len(entries))]
+    return [
+        *_table(
+            ("Job name", "Completed", "Failed", "Usual wait", "Usual duration"), rows, len(entries)
+        )
+    ]
 
 
 def schedulers(
@@ -39,28 +39,30 @@ def schedulers(
 ) -> list[str]:
     """Return the HTML table of schedulers; empty if there are none."""
     entries = [(queue, entry) for queue, counts in activity.items() for entry in counts.schedulers]
-    entries.sort(key=lambda entry: (not _trouble(entry[1], now), entry[1].next_run or 0))
+    entries.sort(key=lambda entry: (not _status(entry[1], now), entry[1].next_run or 0))
     rows = []
     for queue, scheduler in entries[:max_rows]:
-        cells = _first_cells(scheduler.title, link(queue), _trouble(scheduler, now), scheduler.jobs)
+        cells = _first_cells(scheduler.title, link(queue), _status(scheduler, now), scheduler.jobs)
         last = _time(scheduler.last_run, now) if scheduler.last_run else UNKNOWN
         upcoming = _time(scheduler.next_run, now) if scheduler.next_run else "none"
         if scheduler.next_run and 0 <= now - scheduler.next_run <= LATE_SECONDS:
             upcoming = "now"
         rows.append((*cells, last, upcoming))
-    return [*_table(("scheduler", "done", "failed", "last run", "next run"), rows, len(entries))]
+    return [
+        *_table(("Scheduler", "Completed", "Failed", "Last run", "Next run"), rows, len(entries))
+    ]
 
 
-def _trouble(scheduler: SchedulerFigures, now: float) -> str:
+def _status(scheduler: SchedulerFigures, now: float) -> str:
     if scheduler.next_run is None:
-        return "gone"
+        return "deleted"
     if scheduler.jobs.is_failing:
         return "failing"
     return "late" if now - scheduler.next_run > LATE_SECONDS else ""
 
 
-def _first_cells(title: str, queue: str, trouble: str, jobs: JobFigures) -> tuple[str, str, str]:
-    tag = f' <span class="tag serious">{trouble}</span>' if trouble else ""
+def _first_cells(title: str, queue: str, status: str, jobs: JobFigures) -> tuple[str, str, str]:
+    tag = f' <span class="tag serious">{status}</span>' if status else ""
     return f"{text(title)}{tag} <small>{queue}</small>", f"{jobs.completed:,}", f"{jobs.failed:,}"
 
 
@@ -79,10 +81,15 @@ def _time(at: float, now: float) -> str:
 def _table(head: Sequence[str], rows: Sequence[Sequence[str]], total: int) -> Iterator[str]:
     if not rows:
         return
-    yield '<table class="jobs">'
-    for tag, (subject, *figures) in (("th", head), *(("td", row) for row in rows)):
-        cells = "".join(f'<{tag} class="n">{figure}</{tag}>' for figure in figures)
-        yield f"<tr><{tag}>{subject}</{tag}>{cells}</tr>"
-    yield "</table>"
+    yield f'<div class="scroll"><table class="jobs"><thead><tr>{_cells("th", head)}</tr></thead>'
+    yield "<tbody>"
+    yield from (f"<tr {key(head[0], row[0])}>{_cells('td', row)}</tr>" for row in rows)
+    yield "</tbody></table></div>"
     if total > len(rows):
-        yield f'<p class="dim">{total - len(rows):,} more are on the pages of their queues.</p>'
+        yield f'<p class="dim">{total - len(rows):,} more: open a queue to see its full list.</p>'
+
+
+def _cells(tag: str, row: Sequence[str]) -> str:
+    subject, *figures = row
+    cells = "".join(f'<{tag} class="n">{figure}</{tag}>' for figure in figures)
+    return f"<{tag}>{subject}</{tag}>{cells}"

@@ -17,14 +17,15 @@ from sturdis.access.local import ports
 from sturdis.access.metrics.http import MetricsServer, Response, is_local
 from sturdis.errors import UsageError
 from sturdis.health.watch.page import content, metrics
-from sturdis.health.watch.page.style import POLICY
+from sturdis.health.watch.page.status import is_stale
+from sturdis.health.watch.page.style import LIVE_POLICY
 from sturdis.health.watch.run import Watcher
 
 PASSWORD_VARIABLE = "STURDIS_WATCH_PASSWORD"  # noqa: S105  a name
 
 PAGE_HEADERS = {
     "Content-Type": "text/html; charset=utf-8",
-    "Content-Security-Policy": f"{POLICY}; frame-ancestors 'none'",
+    "Content-Security-Policy": f"{LIVE_POLICY}; frame-ancestors 'none'",
     "Cache-Control": "no-store",
     "Referrer-Policy": "no-referrer",
 }
@@ -101,15 +102,15 @@ class _Server(MetricsServer):
         # A password defeats DNS rebinding, so the Host header is checked only without one.
         if self._password and not _has_password(headers, self._password):
             challenge = {"WWW-Authenticate": 'Basic realm="Sturdis", charset="UTF-8"'}
-            return Response(HTTPStatus.UNAUTHORIZED, b"the page needs its password\n", challenge)
+            return Response(HTTPStatus.UNAUTHORIZED, b"password required\n", challenge)
         if not self._password and not is_local(headers.get("Host", "")):
-            why = f"the page is at 127.0.0.1; under another name it needs {PASSWORD_VARIABLE}\n"
+            why = f"use 127.0.0.1, or set {PASSWORD_VARIABLE} to allow other host names\n"
             return Response(HTTPStatus.MISDIRECTED_REQUEST, why.encode())
         return None
 
     def respond(self, path: str, query: str, /) -> Response:
         if path in self.open_paths:  # anybody may ask, so the answer has no data
-            is_stuck = content.is_stale(self._watcher.view, time.time())
+            is_stuck = is_stale(self._watcher.view, time.time())
             status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
             return Response(status, f"{status.phrase}\n".encode())
         return self._renderer.submit(self._render, path, query).result()

@@ -55,5 +55,9 @@ def examined(
         counts={name: queue.after.counts for name, queue in round_.queues.items()},
         memory=memory_of(round_),
         archive=archive,
+        snapshots=[queue.after for queue in round_.queues.values()],
+        coverage=diagnoses.coverage,
     )
-    return diagnoses, content.page(view, history, round_.at)
+    concerns = {concern.place: concern.status for concern in diagnoses.concerns if concern.place}
+    concerns |= dict.fromkeys(diagnoses.doubtful, "may be stuck")
+    return diagnoses, content.page(view, history, round_.at, concerns=concerns)

@@ -1,0 +1,37 @@
+"""Chooses round ticks for the value axis of a chart."""
+
+import math
+from collections.abc import Sequence
+from itertools import count
+from typing import NamedTuple
+
+from sturdis.health.watch.history import DAY, HOUR
+
+MAX_INTERVALS = 3
+
+
+class Scale(NamedTuple):
+    """The units in which an axis can be labeled."""
+
+    units: Sequence[tuple[int, str]]
+    """The size and the suffix of each unit, the smallest first."""
+    min_exponent: int = 0
+    """The smallest step is 10 to this power, so that a count gets no fractional ticks."""
+
+    def ticks(self, highest: float) -> dict[float, str]:
+        """Return the label of each tick, evenly spaced from 0 to at least `highest`."""
+        highest = highest or 1
+        fitting = (unit for unit in self.units if 2 * unit[0] <= highest)
+        size, suffix = max(fitting, default=self.units[0])
+        steps = (digit * 10.0**power for power in count(self.min_exponent) for digit in (1, 2, 5))
+        step = next(step for step in steps if step * size * MAX_INTERVALS >= highest)
+        labels = {0.0: "0"}
+        for index in range(1, math.ceil(highest / (step * size)) + 1):
+            labels[index * step * size] = f"{index * step:g}{suffix}"
+        return labels
+
+
+COUNT = Scale(((1, ""), (10**3, "k"), (10**6, "M")))
+RATE = Scale(COUNT.units, min_exponent=-2)
+SECONDS = Scale(((1, "s"), (60, "m"), (HOUR, "h"), (DAY, "d")))
+BYTES = Scale(((1, " B"), (2**10, " KiB"), (2**20, " MiB"), (2**30, " GiB")))

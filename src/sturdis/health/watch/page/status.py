@@ -1,0 +1,177 @@
+"""Decides the dashboard's status line, and the status word of each queue.
+
+A status is green only if a recent check observed that nothing is wrong.
+"""
+
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from sturdis.health.doctor.catalog import Trait, ids_with
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.notices import is_problem, key_of, urgency
+from sturdis.health.watch.page.charts import when
+from sturdis.health.watch.run import View
+from sturdis.text.units import counted, lasting
+
+LATE_SECONDS = 120
+"""The data is stale once the last check is two intervals plus this old."""
+
+UNCONFIRMED = "not confirmed by the last check"
+UNALERTED = "no alert sent"
+
+_STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
+
+_WORDS = {
+    **dict.fromkeys(ids_with(Trait.HOLDS_JOBS) | ids_with(Trait.NO_FETCH), "stuck"),
+    **dict.fromkeys(ids_with(Trait.FAILS_JOBS), "failing"),
+    **dict.fromkeys(ids_with(Trait.LOST_JOBS), "data loss"),
+    "deduplication.stale": "adds ignored",
+    "flows.stuck": "stuck flows",
+    "jobs.delayed_pileup": "piling up",
+    "jobs.ignored": "adds ignored",
+    "jobs.locked": "locked",
+    "jobs.looping": "looping",
+    "jobs.overlong": "long jobs",
+    "jobs.rate_limited": "rate limited",
+    "jobs.retrying": "retrying",
+    "jobs.slow": "slow",
+    "jobs.stalled": "stalled",
+    "jobs.stalling": "stalling",
+    "jobs.starved": "starved",
+    "producer.stopped": "no new jobs",
+    "queue.backlog": "backlog",
+    "queue.concurrency": "limited",
+    "queue.limited": "rate limited",
+    "queue.paused": "paused",
+    "schedulers.dead": "off schedule",
+    "schedulers.duplicate": "off schedule",
+    "schedulers.gone": "off schedule",
+    "schedulers.overdue": "off schedule",
+    "workers.busy": "long jobs",
+    "workers.crashing": "crashing",
+    "workers.none": "no workers",
+}
+"""The status word for each finding id. A word for one id overrides the word for its trait."""
+
+
+class Status(NamedTuple):
+    """The status of the deployment, or of one queue."""
+
+    rank: str
+    """Its CSS class: a severity, or `well`."""
+    label: str
+    note: str = ""
+
+
+def is_stale(view: View, now: float) -> bool:
+    """Return whether the checks have stopped."""
+    return view.at is not None and now - view.at > 2 * view.every + LATE_SECONDS
+
+
+def delivery_warnings(view: View) -> Iterator[str]:
+    """Yield the reasons why an alert might not reach anyone."""
+    if view.silenced_until:
+        yield f"Alerts are silenced until {when(view.silenced_until)} UTC."
+    if not view.is_delivered:
+        yield "An alert could not be delivered. See the watcher's log."
+    if view.is_heartbeat_lost:
+        yield "The last heartbeat failed. See the watcher's log."
+
+
+class Assessment:
+    """The findings of a view, sorted for display.
+
+    Args:
+        view: The results of the last check.
+        now: The current Unix time.
+        concerns: Status words for queues that have no finding, but are not known to be healthy.
+    """
+
+    def __init__(self, view: View, now: float, concerns: Mapping[str, str]) -> None:
+        self._view = view
+        self._now = now
+        self._concerns = concerns
+        self._paused = {str(queue.queue) for queue in view.snapshots if queue.is_paused}
+        alerted = {key_of(finding) for finding in view.findings if is_problem(finding)}
+        unalerted = [finding for finding in view.unalerted if key_of(finding) not in alerted]
+        self._unalerted = frozenset(unalerted)
+        self.problems = [*filter(is_problem, view.findings), *unalerted]
+        self.problems.sort(key=lambda finding: (finding in view.unconfirmed, -urgency(finding)))
+        self.warnings = [finding for finding in view.findings if not is_problem(finding)]
+        self.by_queue: dict[str, list[Diagnosis]] = {}
+        for finding in (*self.problems, *self.warnings):
+            if finding.place:
+                self.by_queue.setdefault(finding.place, []).append(finding)
+        # One master of a Redis Cluster blocks only its own queues.
+        self._refuses_writes = any(
+            problem.id in _STOPS_WRITES and not problem.node and problem not in view.unconfirmed
+            for problem in self.problems
+        )
+
+    def note(self, finding: Diagnosis) -> str:
+        """Return how long a finding has lasted, or why it is not a confirmed alert."""
+        if finding in self._unalerted:
+            return UNALERTED
+        if finding in self._view.unconfirmed:
+            return UNCONFIRMED
+        return f"for {lasting(self._now - finding.since)}" if finding.since else ""
+
+    def overall(self) -> Status:
+        """Return the status line."""
+        view = self._view
+        if view.at is None:
+            return Status("minor", "Running the first check")
+        if is_stale(view, self._now):
+            age = lasting(self._now - view.at)
+            return Status("serious stale", f"Status unknown: no check has finished for {age}")
+        if self.problems:
+            return Status(max(self.problems, key=urgency).severity.value, self._problem_count())
+        if view.unseen:
+            return Status("minor", "No problems found, but not everything could be checked")
+        if any(delivery_warnings(view)):
+            return Status("minor", "No problems, but alerts may not reach you")
+        if self._concerns:
+            return Status("minor", f"{counted(len(self._concerns), 'queue')} may need attention")
+        if self.warnings:
+            warnings = counted(len(self.warnings), "configuration warning")
+            return Status("minor", f"No problems, but {warnings}")
+        return Status("well", "No problems")
+
+    def _problem_count(self) -> str:
+        unconfirmed = sum(problem in self._view.unconfirmed for problem in self.problems)
+        confirmed = len(self.problems) - unconfirmed
+        if not confirmed:
+            return f"{counted(unconfirmed, 'problem')}, {UNCONFIRMED}"
+        if unconfirmed:
+            return f"{counted(confirmed, 'problem')}, and {unconfirmed:,} {UNCONFIRMED}"
+        return counted(confirmed, "problem")
+
+    def of_queue(self, name: str) -> Status:
+        """Return the status of a queue."""
+        findings = self.by_queue.get(name, [])
+        problems = [found for found in findings if is_problem(found) or found in self._unalerted]
+        if problems:
+            return self._of_problem(problems[0], others=len(problems) - 1)
+        figures = self._view.queues.get(name)
+        if figures is None or is_stale(self._view, self._now):
+            return Status("minor", "unknown")
+        if self._refuses_writes:
+            return Status("serious", "blocked")
+        # These states may be intended, so they are neither a problem nor "ok".
+        if name in self._concerns:
+            return Status("minor", self._concerns[name])
+        if name in self._paused:
+            return Status("minor", "paused")
+        if figures.waiting and figures.workers == 0:
+            return Status("minor", "no workers")
+        if findings:
+            return Status("minor", "warning")
+        return Status("well", "ok")
+
+    def _of_problem(self, problem: Diagnosis, others: int) -> Status:
+        word = _WORDS.get(problem.id, "problem")
+        if others:
+            word += f" +{others}"
+        if problem in self._view.unconfirmed:
+            return Status("minor", word, "not confirmed")
+        return Status(problem.severity.value, word, UNALERTED if problem in self._unalerted else "")

@@ -1,0 +1,121 @@
+"""The dashboard's history: a timeline of incidents, and the charts of memory and queues."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.history import Figures, History
+from sturdis.health.watch.notices import is_problem
+from sturdis.health.watch.page import charts, markup, scales
+from sturdis.health.watch.page.charts import Axis, Mark
+from sturdis.health.watch.page.queues import memory_limit
+from sturdis.health.watch.run import View
+from sturdis.text.units import human_bytes, lasting, shortened
+
+MAX_LANES = 8
+
+HEIGHT = 90
+"""The height of a chart in pixels, without its time labels."""
+
+
+class _Series(NamedTuple):
+    label: str
+    read: Callable[[Figures], float | None]
+    scale: scales.Scale
+    format: Callable[[float], str] = markup.number
+
+
+_SERIES = (
+    _Series("waiting", lambda figures: figures.waiting, scales.COUNT),
+    _Series("oldest", lambda figures: figures.oldest, scales.SECONDS, lasting),
+    _Series("completed/min", lambda figures: figures.throughput, scales.RATE),
+    _Series("failed/min", lambda figures: figures.failures, scales.RATE),
+    _Series("workers", lambda figures: figures.workers, scales.COUNT),
+)
+
+
+def mark_of(finding: Diagnosis, end: float, *, is_event: bool = False) -> Mark | None:
+    """Return the chart mark of an event or a problem; None for a configuration warning."""
+    if is_event:
+        return Mark(f"{finding.severity.value} event", end, end, finding.what, finding.place)
+    if is_problem(finding) and finding.since:
+        return Mark(finding.severity.value, finding.since, end, finding.what, finding.place)
+    return None
+
+
+class Trends(NamedTuple):
+    """Draws charts that share a time axis. Each method returns or yields HTML."""
+
+    view: View
+    axis: Axis
+    marks: Sequence[Mark]
+
+    def timeline(self) -> str:
+        """Return a lane for each incident, and one for the backup; empty if there is neither."""
+        lanes = self._incident_lanes() | self._backup_lane()
+        if not lanes:
+            return ""
+        chart = f"<div>{charts.timeline(self.axis, lanes)}{charts.labels(self.axis)}</div>"
+        return _figure("Timeline", "", "", chart)
+
+    def _incident_lanes(self) -> dict[str, list[Mark]]:
+        groups: dict[str, list[Mark]] = {}
+        for mark in sorted(self.marks, key=lambda mark: -mark.end):
+            is_named = mark.what in groups or len(groups) < MAX_LANES
+            groups.setdefault(mark.what if is_named else "others", []).append(mark)
+        lanes = {}
+        for what, group in groups.items():
+            first, *others = {mark.place for mark in group}
+            places = f"{len(others) + 1:,} queues" if others else shortened(first, 40)
+            lanes[f"{places}: {what}" if places else what] = group
+        return lanes
+
+    def _backup_lane(self) -> dict[str, list[Mark]]:
+        if not (backup := self.view.archive):
+            return {}
+        ranges = [
+            Mark("well", chain.begin_ms / 1000, chain.end_ms / 1000, "restorable")
+            for chain in backup.chains
+            if not chain.problems and chain.end_ms / 1000 > self.axis.now - self.axis.span
+        ]
+        age = lasting(self.axis.now - backup.at)
+        return {f"Restorable from the backup (checked {age} ago)": ranges} if ranges else {}
+
+    def memory(self, history: History) -> str:
+        """Return the chart of the server's memory and its limit."""
+        points = history.memory(self.axis.span, self.axis.now)
+        used = [(at, point.used if point else None) for at, point in points]
+        limits = [(at, point.limit or None if point else None) for at, point in points]
+        marks = [mark for mark in self.marks if not mark.place]
+        chart = charts.chart(
+            self.axis, used, marks, "Memory and its limit", HEIGHT, limit=limits, scale=scales.BYTES
+        )
+        if memory := self.view.memory:
+            return _figure(human_bytes(memory.used), "memory", memory_limit(memory), chart)
+        return _figure(markup.UNKNOWN, "memory", "", chart)
+
+    def queue(self, history: History, name: str) -> Iterator[str]:
+        """Yield the charts of a queue."""
+        past = history.queue(name, self.axis.span, self.axis.now)
+        if not past:
+            yield '<p class="dim">No data for this period.</p>'
+            return
+        current = self.view.queues.get(name)
+        marks = [mark for mark in self.marks if mark.place in ("", name)]
+        yield '<div class="charts">'
+        for series in _SERIES:
+            value = series.read(current) if current else None
+            shown = markup.UNKNOWN if value is None else series.format(value)
+            points = [(at, series.read(point) if point else None) for at, point in past]
+            peak = max(point or 0 for _at, point in points)
+            was_higher = peak > (value or 0) and series.format(peak) != shown
+            note = f"max {series.format(peak)}" if was_higher else ""
+            title = f"{name}: {series.label}"
+            chart = charts.chart(self.axis, points, marks, title, HEIGHT, scale=series.scale)
+            yield _figure(shown, series.label, note, chart)
+        yield "</div>"
+
+
+def _figure(value: str, label: str, note: str, chart: str) -> str:
+    caption = f"<span><b>{value}</b> {label}</span>\n<small>{note}</small>"
+    return f"<figure><figcaption>{caption}</figcaption>{chart}</figure>"

@@ -1,0 +1,39 @@
+"""Renders and parses the dashboard for tests."""
+
+import xml.etree.ElementTree as ET
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.watch.history import HOUR, Figures, History
+from sturdis.health.watch.page import content
+from sturdis.health.watch.page.content import Choice
+from sturdis.health.watch.run import View
+from sturdis.model.report import Severity
+
+NOW = 1_800_000_000.0
+IDLE = Figures(0, 0, 0, 0, 60, 1)
+
+QUEUE_ROWS = ".//section[@id='queues']//tbody/tr"
+
+
+def parsed(page: str) -> ET.Element:
+    return ET.fromstring(page.removeprefix("<!DOCTYPE html>"))  # noqa: S314  our own
+
+
+def texts(root: ET.Element, path: str) -> list[str]:
+    return ["".join(one.itertext()).strip() for one in root.iterfind(path)]
+
+
+def queue_table(root: ET.Element) -> dict[str, dict[str, str]]:
+    """Return the cells of the queue table, by queue and column."""
+    columns = texts(root, ".//section[@id='queues']//thead//th")
+    rows = (texts(row, "*") for row in root.iterfind(QUEUE_ROWS))
+    return {row[0]: dict(zip(columns, row, strict=True)) for row in rows}
+
+
+def rendered(view: View, history: History | None = None) -> ET.Element:
+    return parsed(content.page(view, history, NOW, Choice()))
+
+
+def problem(queue: str = "") -> Diagnosis:
+    where = {"queue": queue, "prefix": "bull" if queue else None}
+    return Diagnosis("a.b", Severity.CRITICAL, "it is stuck", "", "", "", since=NOW - HOUR, **where)
