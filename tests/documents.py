@@ -1,23 +1,48 @@
-"""The documents' examples: what they hold, and running them.
+"""Reads the examples in the documentation, and runs them.
 
-A fenced block whose first word is `console` is run: each `$ ` line by bash, in a copy of the work
-tree's top folder made of links. The lines below it are what it must print; `…` stands for any text,
-and a line of `…` alone for any lines. Further words of the fence name tiers that the block needs,
-or say `background`: its last command runs on until the document's end, once it has printed its
-lines.
+Visible examples
+    In a fenced `console` block, bash runs each `$ ` line in a temporary directory that links to the
+    work tree. The lines below a command are its expected output, where `…` matches any text and a
+    line with only `…` matches any lines. Other words after `console` are the tiers that the block
+    needs, or `background`: the command prints its lines and then runs until the page ends.
+
+Hidden examples
+    Setup that a user would not type goes into an HTML comment, which takes the same words. A hidden
+    command without expected output may print anything, but must exit with 0.
+
+        <!-- test node
+        $ node examples/bullmq/mails.mjs add
+        -->
+
+Shell state
+    A command that starts with `export`, `unset`, `source` or `cd` sets the environment and the
+    directory for the rest of the page, unless it is chained with `;` or `&&`.
+
+A hidden server
+    `<!-- test server -->` starts `sturdis up` for the rest of the page and exports REDIS_URL.
+    Options are passed on, as in `<!-- test server --archive backup -->`. Examples reach the server
+    without an address, or at port 6379 (metrics: 9121).
+
+Ports
+    On a page with a hidden server or with `<!-- test free-ports -->`, each of `SHOWN_PORTS` is
+    replaced with a free port in commands, and changed back in their output. Such pages run in
+    parallel. Use `free-ports` to start other servers, such as `redis-server --port 6379`.
 """
 
 import contextlib
+import json
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from sturdis.access.local.ports import free_port
 from tests import tiers
 
 ROOT = Path(__file__).parent.parent
@@ -30,7 +55,16 @@ DOCUMENTS = [
 DEPLOYMENT_README = ROOT / "apps/infrastructure/redis/README.md"
 """Its examples need a cluster, so tests/cluster/test_seed_as_typed.py runs them."""
 
-_FENCE = re.compile(r"^```(\w+)([^\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+SHOWN_PORTS = ("6379", "6380", "9121", "16390")
+
+_BLOCK = re.compile(
+    r"^<!-- test server(?P<options>[^\n]*) -->$"
+    r"|^<!-- test free-ports -->$"
+    r"|^(?P<opening>```\w+|<!-- test\b)(?P<words>[^\n]*)\n(?P<body>.*?)^(?:```|-->)$",
+    re.MULTILINE | re.DOTALL,
+)
+_CHANGES_SHELL = re.compile(r"(export|unset|source|cd) (?!.*(;|&&))")
+_PRINT_SHELL = "import json, os; print(json.dumps([os.getcwd(), dict(os.environ)]))"
 SECONDS = 300
 
 
@@ -41,6 +75,7 @@ class Example:
     command: str
     printed: str
     words: frozenset[str]
+    hidden: bool = False
 
     @property
     def tiers(self) -> frozenset[str]:
@@ -50,18 +85,36 @@ class Example:
 def examples(path: Path) -> list[Example]:
     """Read the examples of a document, in order."""
     found = []
-    for language, words, body in _FENCE.findall(path.read_text()):
-        if language == "console":
-            for part in re.split(r"(?m)^\$ ", body)[1:]:
+    for block in _BLOCK.finditer(path.read_text()):
+        if block["options"] is not None:
+            found += _hidden_server(block["options"])
+        elif block["opening"] in {"```console", "<!-- test"}:
+            words, hidden = frozenset(block["words"].split()), block["opening"] != "```console"
+            for part in re.split(r"(?m)^\$ ", block["body"])[1:]:
                 command, _, printed = part.partition("\n")
-                found.append(Example(command, printed.rstrip("\n"), frozenset(words.split())))
+                found.append(Example(command, printed.rstrip("\n"), words, hidden))
     return found
+
+
+def _hidden_server(options: str) -> list[Example]:
+    ready = "…every write is now backed up" if "--archive" in options else "…(redis_up 1)"
+    start = f"sturdis up --port 6379 --metrics-port 9121{options}"
+    return [
+        Example(start, f"…\n{ready}", frozenset({"background"}), hidden=True),
+        Example("export REDIS_URL=redis://127.0.0.1:6379", "", frozenset(), hidden=True),
+    ]
+
+
+def uses_free_ports(path: Path) -> bool:
+    """Return whether the ports that a page shows are replaced with free ports."""
+    return bool(re.search(r"(?m)^<!-- test (server|free-ports) ", path.read_text()))
 
 
 def needs_usual_ports(path: Path) -> bool:
     """Return whether an example listens on a port that others use, too."""
     default_port = r"sturdis up\b(?!.*--(port|ephemeral))"
-    usual = re.compile("|".join(["make up", default_port, *map(str, tiers.USUAL_PORTS)]))
+    ports = () if uses_free_ports(path) else tiers.USUAL_PORTS
+    usual = re.compile("|".join(["make up", default_port, *map(str, ports)]))
     return any(usual.search(example.command) for example in examples(path))
 
 
@@ -89,10 +142,14 @@ def work_folder(folder: Path) -> Iterator[dict[str, str]]:
 
 def run(example: Example, folder: Path, environ: dict[str, str]) -> str:
     """Run one example to its end and give what it printed."""
+    return _bash(example.command, folder, environ).stdout
+
+
+def _bash(command: str, folder: Path, environ: dict[str, str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        ["bash", "-c", example.command], cwd=folder, env=environ, text=True, timeout=SECONDS,
+        ["bash", "-c", command], cwd=folder, env=environ, text=True, timeout=SECONDS,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
-    ).stdout  # fmt: skip
+    )  # fmt: skip
 
 
 @contextlib.contextmanager
@@ -118,3 +175,51 @@ def run_on(example: Example, folder: Path, environ: dict[str, str]) -> Iterator[
         finally:
             os.killpg(process.pid, signal.SIGINT)
             process.communicate(timeout=SECONDS)
+
+
+@dataclass
+class Shell:
+    """The state that the examples of one page share."""
+
+    folder: Path
+    environ: dict[str, str]
+    ports: dict[str, str]
+    """Maps each port that the page shows to the port that is really used."""
+    background: contextlib.ExitStack
+
+    def check(self, example: Example) -> None:
+        """Run an example, and assert that it behaves as the page says."""
+        command = _replace_ports(example.command, self.ports)
+        if "background" in example.words:
+            expected = _replace_ports(example.printed, self.ports)
+            real = replace(example, command=command, printed=expected)
+            printed = self.background.enter_context(run_on(real, self.folder, self.environ))
+        elif _CHANGES_SHELL.match(command):
+            report = shlex.join([sys.executable, "-Ic", _PRINT_SHELL])
+            printed, _, state = self._succeed(f"{command} && {report}").rstrip().rpartition("\n")
+            folder, self.environ = json.loads(state)
+            self.folder = Path(folder)
+        elif example.hidden and not example.printed:
+            self._succeed(command)
+            return
+        else:
+            printed = _bash(command, self.folder, self.environ).stdout
+        printed = _replace_ports(printed, {real: shown for shown, real in self.ports.items()})
+        assert matches(printed, example.printed), f"$ {example.command}\n{printed}"
+
+    def _succeed(self, command: str) -> str:
+        result = _bash(command, self.folder, self.environ)
+        assert result.returncode == 0, f"$ {command}\n{result.stdout}exit code {result.returncode}"
+        return result.stdout
+
+
+def _replace_ports(text: str, ports: dict[str, str]) -> str:
+    return re.sub(r"\b\d+\b", lambda number: ports.get(number[0], number[0]), text)
+
+
+@contextlib.contextmanager
+def shell_for(path: Path, folder: Path) -> Iterator[Shell]:
+    """Yield a shell for a page's examples, and stop its background commands afterwards."""
+    ports = {port: str(free_port()) for port in SHOWN_PORTS} if uses_free_ports(path) else {}
+    with work_folder(folder) as environ, contextlib.ExitStack() as background:
+        yield Shell(folder, environ, ports, background)

@@ -1,6 +1,5 @@
 """The documents are complete, and their examples do what they say."""
 
-import contextlib
 import importlib.util
 import pkgutil
 import re
@@ -27,15 +26,39 @@ def with_marks(path: Path):
 
 @pytest.mark.parametrize("path", [*map(with_marks, documents.DOCUMENTS)])
 def test_the_examples_print_what_the_document_says(path, tmp_path, request):
-    with documents.work_folder(tmp_path) as environ, contextlib.ExitStack() as running:
+    with documents.shell_for(path, tmp_path) as shell:
         for example in documents.examples(path):
-            if any(tiers.left_out(name, request.node) for name in example.tiers):
-                continue
-            if "background" in example.words:
-                printed = running.enter_context(documents.run_on(example, tmp_path, environ))
-            else:
-                printed = documents.run(example, tmp_path, environ)
-            assert documents.matches(printed, example.printed), f"$ {example.command}\n{printed}"
+            if not any(tiers.left_out(name, request.node) for name in example.tiers):
+                shell.check(example)
+
+
+def run_page(markdown: str, folder: Path) -> None:
+    page = folder / "page.md"
+    page.write_text(markdown)
+    with documents.shell_for(page, folder) as shell:
+        for example in documents.examples(page):
+            shell.check(example)
+
+
+def test_hidden_commands_set_up_later_examples(tmp_path):
+    hidden = "<!-- test\n$ mkdir -v sub\n$ cd sub\n$ export NAME=$(echo ann)\n-->\n"
+    run_page(hidden + "```console\n$ echo $NAME > name\n```\n", tmp_path)
+    assert (tmp_path / "sub/name").read_text() == "ann\n"
+
+
+@pytest.mark.parametrize("lines", ["$ false", "$ echo a\nb", "$ cd missing"])
+def test_a_hidden_command_can_fail(lines, tmp_path):
+    with pytest.raises(AssertionError):
+        run_page(f"<!-- test\n{lines}\n-->\n", tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "--archive backup "])
+def test_a_hidden_server_appears_to_use_the_default_port(options, tmp_path):
+    example = "$ sturdis cli --target redis://localhost:6379 config get port | tee port\n…\n…6379…"
+    run_page(f"<!-- test server {options}-->\n```console\n{example}\n```\n", tmp_path)
+    assert not re.search(r"\b6379\b", (tmp_path / "port").read_text())
+    assert not documents.needs_usual_ports(tmp_path / "page.md")
 
 
 DECISIONS = sorted((ROOT / "docs/decisions").glob("*.md"))
