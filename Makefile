@@ -4,11 +4,11 @@ ARGS ?=
 TESTS ?=
 # A group of tests, by default a file, runs in one process; tests/conftest.py orders the groups.
 PARALLEL := --dist loadgroup --no-loadscope-reorder
-LOCAL := --ignore=tests/cluster --ignore=tests/npm
+LOCAL := --ignore=tests/cluster --ignore=tests/npm --ignore=tests/site
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
-.PHONY: help up render npm test-npm test test-all tiers check lint format docs bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up render npm test-npm test test-all tiers check lint format docs site test-site bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
 	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
@@ -20,6 +20,8 @@ help:
 	@echo "make lint     what make check does before the tests"
 	@echo "make format   format the code"
 	@echo "make docs     regenerate the reference pages and apps/infrastructure from the code"
+	@echo "make site     build the documentation site into dist/site"
+	@echo "make test-site build the site, and test its links and its search in Chromium"
 	@echo "make bench    measure start-up and overhead against the bare server, in the same run"
 	@echo "make drill-record  thousands of faults, an hour; writes docs/drill-record.md"
 	@echo "make repair-record   damage folders and count the jobs that repair keeps (docs/drill-record.md)"
@@ -114,6 +116,12 @@ format: .venv/dev.stamp
 
 docs: .venv/dev.stamp
 	@$(RUN)/python scripts/reference.py
+
+site:
+	@venv=$$(scripts/tool-venv site) && "$$venv/bin/python" scripts/build_site.py
+
+test-site: .venv/dev.stamp site
+	@$(RUN)/python -m pytest -o cache_dir=.pytest_cache/site tests/site $(ARGS)
 
 bench: .venv/dev.stamp
 	@$(RUN)/python -m bench $(ARGS)

@@ -1,4 +1,4 @@
-# Lint and `make test`, for every change. weekly.yml runs the rest.
+# Lint, the documentation site and `make test`, for every change. weekly.yml runs the rest.
 name: test
 on:
   push:
@@ -25,4 +25,5 @@ jobs:
           sudo apt-get install --yes --no-install-recommends python3-venv redis-server
           sudo systemctl stop redis-server
       - run: make lint
+      - run: make site
       - run: make test
