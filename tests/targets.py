@@ -31,7 +31,7 @@ WORKS = "yes"
 
 def table() -> dict[tuple[str, str], str]:
     """Return the cells by verb and kind of target: `yes`, or the code of the refusal."""
-    section = (ROOT / "docs/targets.md").read_text().partition("## What each verb covers")[2]
+    section = (ROOT / "docs/targets.md").read_text().partition("## Supported servers by command")[2]
     lines = re.findall(r"(?m)^\| (.*) \|$", section.partition("\n## ")[0])
     (_, *kinds), _rule, *rows = (line.split(" | ") for line in lines)
     return {

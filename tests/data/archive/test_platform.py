@@ -213,10 +213,10 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
         ))  # fmt: skip
 
     estimates = {
-        "the stream": cost.of_stream(1),
-        "the stream, with `--thrifty`": cost.of_stream(THRIFTY_SECONDS),
-        "exports": of_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
-        "exports, with `--thrifty`": of_exports(
+        "replication": cost.of_stream(1),
+        "replication, with `--thrifty`": cost.of_stream(THRIFTY_SECONDS),
+        "export": of_exports(exporting.JOURNALED_EVERY, exporting.FULL_EVERY, USUAL),
+        "export, with `--thrifty`": of_exports(
             exporting.JOURNALED_EVERY_IF_BILLED, exporting.FULL_EVERY_IF_BILLED, BILLED
         ),
     }
