@@ -135,7 +135,7 @@ repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 	@$(RUN)/python -m tests.data.repair.record $(ARGS)
 
 picture: .venv/dev.stamp tests/bullmq/node_modules/.stamp
-	@$(RUN)/python scripts/picture.py docs/picture.svg
+	@$(RUN)/python scripts/picture.py docs
 	@BOARD_PICTURE=$(CURDIR)/docs/board.png $(RUN)/python -m pytest -q tests/queues/test_board.py -k picture
 	@WATCH_PICTURE=$(CURDIR)/docs/watch.png $(RUN)/python -m pytest -q tests/health/watch/test_page.py -k picture
 

@@ -1,5 +1,6 @@
-"""Draws the picture of `verify` from a real run: `python scripts/picture.py docs/picture.svg`."""
+"""Draws the pictures of `verify` and `doctor` from real runs: `python scripts/picture.py docs`."""
 
+import asyncio
 import io
 import os
 import pty
@@ -10,19 +11,22 @@ import sys
 import tempfile
 from pathlib import Path
 
+from bullmq import Queue, Worker
 from rich.console import Console
 from rich.text import Text
 
-from sturdis.access.local import binaries
+from sturdis.access.local import binaries, ports
+from sturdis.health.doctor.judge.workers import RECONNECT_SECONDS
 
 WIDTH = 80
+README_WIDTH = 88
 
 
-def seen_on_a_terminal(*arguments: str) -> str:
+def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
     """Return what one command of Sturdis prints on a terminal, with its colours."""
     leader, follower = pty.openpty()
     command = [sys.executable, "-m", "sturdis", *arguments]
-    environ = {**os.environ, "COLUMNS": str(WIDTH), "STURDIS_COMMAND": "sturdis"}
+    environ = {**os.environ, "COLUMNS": str(width), "STURDIS_COMMAND": "sturdis"}
     with subprocess.Popen(
         command, stdout=follower, stderr=subprocess.DEVNULL, env=environ
     ) as process:
@@ -61,18 +65,59 @@ def verify_a_stock_server() -> str:
     return shown.replace(f":{port}", ":6379")
 
 
+async def diagnose_an_application(url: str) -> str:
+    """Run two queues, only one of which has a worker, and return what `doctor` prints."""
+    # Workers that connect right after a start make doctor suspect a restart with data loss.
+    await asyncio.sleep(RECONNECT_SECONDS + 10)
+    options = {"connection": url}
+    mails, invoices = Queue("mails", options), Queue("invoices", options)
+    worker = Worker("mails", lambda _job, _token: asyncio.sleep(0), options)
+    try:
+        for number in range(42):
+            await mails.add("welcome", {"user": number})
+            await invoices.add("send", {"order": number})
+        await asyncio.sleep(15)  # doctor gives workers a few seconds to start.
+        return await asyncio.to_thread(seen_on_a_terminal, "doctor", url, width=README_WIDTH)
+    finally:
+        await worker.close(force=True)
+        await mails.close()
+        await invoices.close()
+
+
+def draw_doctor() -> str:
+    """Return an SVG of the first part of `sturdis doctor`'s report on a queue without workers."""
+    port = ports.free_port()
+    command = [sys.executable, "-m", "sturdis", "up", "--ephemeral", "--port", str(port)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
+        assert server.stdout is not None  # noqa: S101  it is a pipe
+        try:
+            next(line for line in server.stdout if "Redis is running" in line)
+            shown = asyncio.run(diagnose_an_application(f"redis://127.0.0.1:{port}"))
+        finally:
+            server.terminate()
+            server.communicate()
+    # The picture ends with the fix, so that it fits on the README's first screen.
+    end = shown.index("\n", shown.index("Fix:"))
+    return as_svg("doctor", f"{shown[:end]}\n  …", README_WIDTH)
+
+
 def draw() -> str:
     """Return an SVG of what `sturdis verify` prints about a stock server."""
-    shown = verify_a_stock_server()
-    console = Console(record=True, width=WIDTH + 4, file=io.StringIO(), force_terminal=True)
+    return as_svg("verify", verify_a_stock_server(), WIDTH)
+
+
+def as_svg(command: str, shown: str, width: int) -> str:
+    """Return an SVG of a terminal with a command and its output."""
+    console = Console(record=True, width=width + 4, file=io.StringIO(), force_terminal=True)
     console.print(
-        Text.from_ansi(f"$ sturdis verify redis://127.0.0.1:6379\n{shown}"), soft_wrap=True
+        Text.from_ansi(f"$ sturdis {command} redis://127.0.0.1:6379\n{shown}"), soft_wrap=True
     )
-    svg = console.export_svg(title="sturdis verify")
+    svg = console.export_svg(title=f"sturdis {command}")
     svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)  # no fonts from elsewhere
     svg = re.sub(r"\s*<!--.*?-->", "", svg)
     return re.sub(r"terminal-\d+", "terminal", svg)  # the same run draws the same bytes
 
 
 if __name__ == "__main__":
-    Path(sys.argv[1]).write_text(draw())
+    Path(sys.argv[1], "picture.svg").write_text(draw())
+    Path(sys.argv[1], "doctor.svg").write_text(draw_doctor())

@@ -52,6 +52,8 @@ DOCUMENTS = [
     ROOT / "examples/bullmq/README.md",
 ]
 
+TUTORIAL = ROOT / "docs/tutorial.md"
+
 DEPLOYMENT_README = ROOT / "apps/infrastructure/redis/README.md"
 """Its examples need a cluster, so tests/cluster/test_seed_as_typed.py runs them."""
 

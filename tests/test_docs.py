@@ -8,6 +8,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
+import yaml
 
 from sturdis import errors
 from sturdis.health.verify import checks
@@ -27,9 +28,36 @@ def with_marks(path: Path):
 @pytest.mark.parametrize("path", [*map(with_marks, documents.DOCUMENTS)])
 def test_the_examples_print_what_the_document_says(path, tmp_path, request):
     with documents.shell_for(path, tmp_path) as shell:
+        before = set(tmp_path.iterdir())
         for example in documents.examples(path):
             if not any(tiers.left_out(name, request.node) for name in example.tiers):
                 shell.check(example)
+    if path == documents.TUTORIAL:
+        assert set(tmp_path.iterdir()) == before, "the tutorial leaves untracked files in a clone"
+
+
+HARNESS = {
+    r"sturdis up .*-- (sh|bash) ": (),
+    r"--ephemeral": ("docs/ci.md", "docs/local.md", "examples/bullmq/README.md"),
+    r"sturdis up .*port 0\b": ("docs/jobs-are-gone.md",),
+    r"\bsleep\b|\bcli wait\b": (),
+    r"\$\?": ("docs/exit-codes.md", "examples/bullmq/README.md"),
+    r"> ?/dev/null": (),
+    r"\btests[/.]": (),
+}
+"""Patterns of test setup, each with the pages where users really type it."""
+
+
+def test_visible_examples_contain_no_test_setup():
+    offenders = [
+        f"{path.name}: {example.command}"
+        for path in documents.DOCUMENTS
+        for example in documents.examples(path)
+        for pattern, pages in HARNESS.items()
+        if not example.hidden and str(path.relative_to(ROOT)) not in pages
+        if re.search(pattern, example.command)
+    ]
+    assert not offenders, "\n".join(["move the setup into a hidden example:", *offenders])
 
 
 def run_page(markdown: str, folder: Path) -> None:
@@ -68,8 +96,8 @@ def text(name: str) -> str:
     return (ROOT / name).read_text()
 
 
-def test_the_readme_has_examples_to_run():
-    assert len(documents.examples(ROOT / "README.md")) >= 6
+def test_the_tutorial_has_examples_to_run():
+    assert len(documents.examples(documents.TUTORIAL)) >= 6
 
 
 @pytest.mark.parametrize(
@@ -180,6 +208,42 @@ def test_documents_cited_in_code_exist():
 def test_the_index_of_the_manual_has_every_page():
     linked = set(re.findall(r"\]\(([\w-]+\.md)", text("docs/README.md")))
     assert linked == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
+
+
+def navigation(entry=None) -> list[str]:
+    """Return the pages in the site's navigation, or in one entry of it."""
+    entry = entry or yaml.safe_load(text("mkdocs.yml"))["nav"]
+    if isinstance(entry, str):
+        return [entry]
+    children = entry.values() if isinstance(entry, dict) else entry
+    return [page for child in children for page in navigation(child)]
+
+
+def test_the_navigation_has_every_page_once():
+    pages = [str(path.relative_to(ROOT / "docs")) for path in (ROOT / "docs").rglob("*.md")]
+    listed = [page for page in navigation() if not page.startswith("repository/")]
+    assert sorted(listed) == sorted(pages)
+
+
+def test_pages_that_messages_and_help_refer_to_are_in_the_navigation():
+    files = [path for top in ("src", "apps", "npm") for path in (ROOT / top).rglob("*")]
+    cited = {
+        reference
+        for path in files
+        if path.is_file() and path.suffix != ".pyc"
+        for reference in re.findall(
+            r"\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", path.read_text(errors="ignore")
+        )
+    }
+    guides = re.findall(
+        r'(?m)^guide = "(?:docs/)?([^"#]+)#?(.*)"', text("src/sturdis/cli/shared/usage.toml")
+    )
+    assert cited
+    assert guides
+    pages = navigation()
+    for page, anchor in cited | set(guides):
+        assert page in pages
+        assert not anchor or anchor in anchors(ROOT / "docs" / page), f"{page}#{anchor}"
 
 
 def test_index_lists_every_decision():

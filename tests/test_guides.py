@@ -5,6 +5,8 @@ import re
 import runpy
 import shlex
 
+import pytest
+
 from tests import documents
 from tests.documents import ROOT, Example
 
@@ -27,9 +29,13 @@ def test_the_library_examples_print_what_their_comments_say(tmp_path):
     assert documents.matches(printed, "\n".join(expected)), printed + messages
 
 
+def text_of(svg: str) -> str:
+    return html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
+
+
 def findings(svg: str) -> list[str]:
     """Return the words of the picture's failed checks, without what depends on the machine."""
-    text = html.unescape("".join(re.findall(r"(?s)<text [^>]*clip-path[^>]*>(.*?)</text>", svg)))
+    text = text_of(svg)
     failed = " ".join(re.findall(r"(?ms)^fail\[.*?(?=^\s*$|\Z)", text))
     return re.sub(
         r"\b\d+[kmg]b\b|[\d.]+\s+[KM]iB(?=\s+in\s+use)|127\.0\.0\.1:\d+", "…", failed
@@ -40,3 +46,13 @@ def test_the_picture_shows_what_verify_prints():
     shown = findings((ROOT / "docs/picture.svg").read_text())
     assert "Fix:" in shown
     assert shown == findings(PICTURE["draw"]()), "run `make picture`"
+
+
+@pytest.mark.slow
+def test_the_picture_in_the_readme_shows_what_doctor_prints():
+    def words(svg: str) -> list[str]:
+        return re.sub(r"[\d.]+(s\b|(?=\s+other))", "…", text_of(svg)).split()
+
+    shown = words((ROOT / "docs/doctor.svg").read_text())
+    assert "Fix:" in shown
+    assert shown == words(PICTURE["draw_doctor"]()), "run `make picture`"

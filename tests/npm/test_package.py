@@ -80,8 +80,8 @@ def in_a_script(example):
     return f"{example.command} > ~/log 2>&1 &\n{wait}; sed '/{last}/q' ~/log"
 
 
-def test_the_tour_of_the_readme_runs(project):
-    examples = documents.examples(documents.ROOT / "README.md")
+def test_the_tutorial_runs(project):
+    examples = documents.examples(documents.TUTORIAL)
     script = "".join(f"{in_a_script(example)}\necho ===\n" for example in examples)
     path = "PATH=$PATH:/project/node_modules/.bin"
     done = project.run(f"{path}\n{script}kill $(jobs -p)\n{NONE_LEFT}")
