@@ -6,6 +6,7 @@ site_description: Check, monitor, back up and run Redis for BullMQ.
 # contain "iframe-worker", or Zensical adds a polyfill from a CDN.
 plugins: [offline, search]
 extra:
+  homepage: index.html
   polyfills: [assets/no-iframe-worker.js]
 
 # The site loads nothing from other hosts. So there are no web fonts, and there is no repo_url,

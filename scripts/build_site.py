@@ -68,7 +68,7 @@ def convert_fence(block: str) -> str:
     indent, _, words = opening.partition("```")
     language = words.partition(" ")[0]
     commands = re.findall(rf"(?m)^{indent}\$ (.*)", body)
-    if not commands:
+    if language != "console" or not commands:
         return f"{indent}```{language}\n{body}"
     # Character references keep quotes, braces and newlines away from the attribute parser.
     copied = re.sub(r"[^\w ]", lambda char: f"&#{ord(char[0])};", "\n".join(commands))
@@ -121,7 +121,7 @@ def write_sources(directory: Path) -> None:
         page, linked = page_for(source)
         pending += linked - seen
         seen |= linked
-        if not source.is_relative_to(DOCS):
+        if source.parent != DOCS:  # See docs/decisions/tests.md#documentation-site.
             page = f"---\nsearch: {{exclude: true}}\n---\n{page}"
         target = directory / site_path(source)
         target.parent.mkdir(parents=True, exist_ok=True)
