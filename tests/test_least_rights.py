@@ -67,7 +67,8 @@ def test_doctor_and_watch_see_all_with_the_documented_rights(server):
 
 
 @pytest.mark.parametrize(
-    ("purpose", "words"), [("a backup by exports", ["--exports"]), ("a backup of the stream", [])]
+    ("purpose", "words"),
+    [("Backup in export mode", ["--exports"]), ("Backup in replication mode", [])],
 )
 def test_a_backup_with_the_documented_rights_undoes_a_flush(server, purpose, words, home):
     site = Site([url_with(server, *documented(purpose))], {}, os.environ, home)

@@ -80,7 +80,7 @@ def test_proof_is_overdue_after_two_intervals_despite_restarts():
 @embedded
 def test_status_fails_until_the_user_has_the_documented_rights(server, store):
     manual = (Path(__file__).parents[3] / "docs/security.md").read_text()
-    documented = re.search(r"a backup of the stream \| `([^`]+)`", manual)[1].split()
+    documented = re.search(r"Backup in replication mode \| `([^`]+)`", manual)[1].split()
     rights = [one for one in documented if one not in RIGHTS]
     server.call("ACL", "SETUSER", "backup", "on", ">secret", *rights)
     login = url(server, "backup:secret@")
