@@ -29,7 +29,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "most jobs of {{ $labels.queue }} fail"
-          description: "Jobs that failed for good within 10 minutes: {{ $value }}."
+          description: "Jobs that failed after all attempts within 10 minutes: {{ $value }}."
       - alert: RedisDelayedJobsOverdue
         expr: max by (job, prefix, queue) (bullmq_overdue_delayed_jobs) > 0
         for: 5m

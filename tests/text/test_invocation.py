@@ -100,7 +100,7 @@ def watched(words: list[str], typed: str) -> tuple[str, str]:
                 printed += line
                 if re.search(rf"queues retry [^\n]*'bull:{TEXT}'", line):
                     break
-            address = re.search(r"the page is at (\S+),", printed)[1]
+            address = re.search(r"The dashboard is at (\S+) ", printed)[1]
             with urllib.request.urlopen(address) as answer:
                 return printed, html.unescape(answer.read().decode())
         finally:

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.pure
 
 
 @pytest.mark.parametrize(
-    ("page", "section"), [("findings.md", "What it finds"), ("watch-reference.md", "Ids")]
+    ("page", "section"), [("findings.md", "What it finds"), ("watch-reference.md", "IDs")]
 )
 def test_every_documented_id_is_known(page, section):
     text = (ROOT / "docs" / page).read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]

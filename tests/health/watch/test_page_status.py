@@ -18,9 +18,9 @@ def test_a_critical_finding_without_an_alert_is_a_problem():
     root = rendered(replace(HEALTHY, unalerted=[problem("b")]))
     assert texts(root, ".//h1") == ["1 problem"]
     assert texts(root, "head/title") == ["1 problem · Sturdis"]
-    assert texts(root, ".//summary") == ["critical bull:b: it is stuck no alert sent"]
+    assert texts(root, ".//summary") == ["critical bull:b: it is stuck no open alert"]
     statuses = [(name, row["Status"]) for name, row in queue_table(root).items()]
-    assert statuses == [("bull:b", "problem no alert sent"), ("bull:a", "ok")]
+    assert statuses == [("bull:b", "problem no open alert"), ("bull:a", "ok")]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_a_problem_expands_to_evidence_causes_and_fix():
 
 def test_outcomes_and_recent_events_are_shown(tmp_path):
     history = History(tmp_path / "history.db", 60)
-    ended = Notice("resolved", NOW, problem("a"), outcome="workers are back")
+    ended = Notice("resolved", NOW, problem("a"), recovery="workers are back")
     flush = Notice("event", NOW - 300, replace(problem(), what="Redis was flushed"))
     history.record(NOW, {}, None, [flush, ended])
     root = rendered(HEALTHY, history)

@@ -164,12 +164,13 @@ def resolutions(notices: Sequence[Notice]) -> Iterator[str]:
     rows = []
     for notice in reversed(notices):
         finding = notice.finding
-        what = f"{notice.ending} (was: {finding.what})"
+        what = notice.resolution_headline
         summary = _summary("", finding.place or finding.node, what, when(notice.at))
         entries = (
+            ("Alert", text(finding.what)),
             ("Duration", lasting(notice.at - finding.since) if finding.since else ""),
             ("Details", text(notice.note)),
-            ("Retry", _command(notice.retry) if notice.retry else ""),
+            ("Next step", advice(capitalized(notice.retry))),
             ("Finding ID", text(finding.id)),
         )
         identity = f"ended {notice.at} {notice.key}"

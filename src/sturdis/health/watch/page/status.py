@@ -17,7 +17,7 @@ LATE_SECONDS = 120
 """The data is stale once the last check is two intervals plus this old."""
 
 UNCONFIRMED = "not confirmed by the last check"
-UNALERTED = "no alert sent"
+UNALERTED = "no open alert"
 
 _STOPS_WRITES = ids_with(Trait.STOPS_WRITES)
 
@@ -32,7 +32,6 @@ _WORDS = {
     "jobs.locked": "locked",
     "jobs.looping": "looping",
     "jobs.overlong": "long jobs",
-    "jobs.rate_limited": "rate limited",
     "jobs.retrying": "retrying",
     "jobs.slow": "slow",
     "jobs.stalled": "stalled",
