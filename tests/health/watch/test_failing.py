@@ -294,3 +294,18 @@ def test_jobs_that_their_processor_postpones_are_not_failing():
     for _job in range(100):
         story.run("export", "delayed", error="")
     assert story.steadily(30) == []
+
+
+@pytest.mark.parametrize("end", ["failed", "delayed"])
+@pytest.mark.parametrize("others", ["a", "ab"])
+def test_a_broken_name_outlasts_an_outage_of_the_others(others, end):
+    story = Story()
+    story.steadily(20)
+    for _job in range(30):
+        story.run("invoice", end, error="a bug")
+        story.steadily(1)
+    for outcome in [end] * 30 + ["completed"] * 10:
+        for name in others:
+            story.run(name, outcome)
+        story.round(*["jobs.retrying"] * (outcome == "delayed"))
+    assert {notice.kind for notice in story.told} == {"problem"}

@@ -46,7 +46,7 @@ class Incident:
     """The only job name that it hits, if any."""
     error: str = ""
     harmed: int = 0
-    """Jobs that failed after all attempts, were never added, or were held for over 5 minutes."""
+    """Jobs that failed after all attempts, were never added, or waited 5 minutes more."""
 
     def strength(self, at, first, last):
         """Return `last`, or for a gradual incident a value that grows to it exponentially."""
@@ -87,7 +87,7 @@ def plan_incidents(make, jobs):
 class World:
     """The events of a queue whose jobs run first in, first out, as (time, kind, job, detail)."""
 
-    def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None):
+    def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, healthy=None):
         self.jobs, self.incidents, self.events = jobs, incidents, []
         self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
         gone = [(each.start, each.end) for each in incidents if each.kind == "workers gone"]
@@ -99,6 +99,7 @@ class World:
         self._limiter, self._window_end, self._in_window = limiter, 0, 0
         self._slowdowns = {each.start: self._slowdown(each) for each in incidents}
         self._errors, ready = {}, []
+        self.waits, self._healthy = {}, healthy
         for number, job in enumerate(jobs):
             hit = self._incident_at(job.due, job.name)
             if hit and hit.kind in ("producer gone", "rare job missed"):
@@ -135,8 +136,10 @@ class World:
         job = self.jobs[number]
         self.events += [(due, "waiting", number, attempt), (started, "active", number, "")]
         hit = self._incident_at(due, job.name)
-        if hit and hit.kind in (*STOPPING, *SLOWING) and attempt == (0 if job.pause else 1):
-            hit.harmed += started - due > 5
+        if number not in self.waits:
+            self.waits[number] = started - due
+            if hit and hit.kind in (*STOPPING, *SLOWING):
+                hit.harmed += self.waits[number] - self._healthy.waits[number] > 5
         if attempt == 0:
             self.events.append((started, "delayed", number, (started + job.pause, "")))
             return started, started + job.pause
@@ -218,5 +221,5 @@ def generate(application, seed, weeks):
         jobs = sorted(job for jobs in lists for job in jobs)
         setting = concurrency, jobs, deployments
         healthy = World(*setting, (), LIMITERS.get(name))
-        troubled = World(*setting, [*plan_incidents(make, jobs)], LIMITERS.get(name))
+        troubled = World(*setting, [*plan_incidents(make, jobs)], LIMITERS.get(name), healthy)
         yield name, healthy, troubled, absences

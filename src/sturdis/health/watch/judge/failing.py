@@ -80,9 +80,10 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagn
     if finding is None or ALL_JOBS not in finding.subjects:
         findings += (retrying.describe(context, name, backoff) for name, backoff in stuck.items())
     elif len(stuck) > 1:
-        # These names fail along with the queue. A rare one must not hold up its resolution.
-        for name in stuck:
-            context.record.names[name].backoff = None
+        # A rare name that only fails along with the queue must not hold up its resolution.
+        for name, backoff in stuck.items():
+            if backoff.since >= (context.record.total.last_completed or 0) - context.every:
+                context.record.names[name].backoff = None
 
     # Incidents that are already over have now had their one chance of being reported.
     for runs in context.record.all_runs():
@@ -209,14 +210,13 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
         # Names that fail along with the queue are not reported separately.
         # Schedulers still are, as long as some other jobs succeed.
         covered = record.all_runs() if every_job_fails else record.names.values()
-        # If only one name has been seen to fail, the success of another must not end its incident.
-        only_name = record.names.get(_name_of_streak(record))
+        spared = _failing_on_their_own(record)
         for runs in covered:
-            if runs is not total and runs is not only_name:
+            if runs is not total and not any(runs is record.names[name] for name in spared):
                 runs.excuse()
         subjects = {ALL_JOBS: (OTHER_NAMES, total)}
         for subject, (name, runs) in _subjects(context).items():
-            if runs is not only_name:
+            if runs is not record.names.get(name):
                 subjects[subject] = name, runs
     else:
         # The failures of a name are not a second incident of the queue.
@@ -254,11 +254,29 @@ def _since_first_alert(context: QueueContext, finding: Diagnosis, *errors: str) 
 
 def _name_of_streak(record: Record) -> str:
     """Return the job name of nearly all the queue's failures in a row; empty if there is none."""
-    streak = record.total.failed_in_a_row
-    for name, runs in record.names.items():
-        if runs.failing and streak and streak - runs.failed_in_a_row < FEW:
-            return name
-    return UNNAMED
+    total = record.total
+    streaks = {
+        name: runs.failed_in_a_row
+        for name, runs in record.names.items()
+        if total.failed_in_a_row and (runs.last_failed or 0) >= total.first_in_row
+    }
+    name = max(streaks, key=streaks.__getitem__, default=UNNAMED)
+    return name if total.failed_in_a_row - streaks.get(name, 0) < FEW else UNNAMED
+
+
+def _failing_on_their_own(record: Record) -> list[str]:
+    """Return the names whose incidents must outlast the queue's, unless they succeed too.
+
+    Such a name was already failing before the others, or is the only one that was seen to fail.
+    """
+    since = record.total.failing.since if record.total.failing else 0
+    only_name = _name_of_streak(record)
+    return [
+        name
+        for name, runs in record.names.items()
+        if runs.failing and runs.failed_in_a_row
+        if name == only_name or runs.first_in_row < since
+    ]
 
 
 def _most_failures(subjects: Subjects) -> int:

@@ -187,7 +187,7 @@ def _why_late(
                 return "jobs take longer than usual"
 
     # The workers seem fine. A batch that is draining gets more time than a backlog that grows.
-    has_grown_lately = context.now - backlog.last_growth < late
+    has_grown_lately = context.now - backlog.last_growth < max(late, FEW * longest_run)
     is_growing = has_many_jobs and backlog.growths > FEW and has_grown_lately
     factor = GROWING if is_growing else DRAINING
     limit = max(late * factor, 2 * waits.usual_peak, FEW * longest_run)

@@ -306,7 +306,10 @@ class Runs(Struct, omit_defaults=True):
     def begin_failing(self, window: Window | None = None) -> None:
         """Make a window an incident; by default, the one around the current streak."""
         window = window or self.windows.get("most")
-        window = window or Window(self.first_in_row, max(1, self.failed_in_a_row))
+        # The windows were closed if one job name accounted for the start of the streak.
+        if window is None or window.failed < self.failed_in_a_row:
+            errors = window.errors if window else {}
+            window = Window(self.first_in_row, max(1, self.failed_in_a_row), errors=errors)
         if self.failing is None:
             self.failing = Failing(
                 window.since, window.failed, window.completed, errors=window.errors
