@@ -322,7 +322,7 @@ class _Printer:
             output.aside(
                 f"Found {counted(len(view.queues), 'queue')}. Estimated load: about "
                 f"{view.expected_commands:,} commands per check, or {a_day:,.0f} commands a day. "
-                "Checks send more while a queue has a problem."
+                "Each queue with a new problem adds several hundred commands per check."
             )
             for reason in view.unseen:
                 output.aside(f"Could not be checked: {reason}")

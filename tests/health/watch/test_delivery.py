@@ -81,7 +81,7 @@ def test_a_chat_gets_a_few_posts_with_the_commands_as_code():
     ],
 )
 def test_ntfy_gets_a_priority_and_the_link(kind, severity, query, priority):
-    notice = Notice(kind, 2, replace(STUCK, severity=severity))
+    notice = Notice(kind, 2, replace(STUCK, severity=severity), recovery="workers are back")
     with hook() as ntfy:
         destination = Destination(f"ntfy://{ntfy.place}/topic?mode=private{query}", "URL")
         assert not destination.send(Message("server", [notice], "shop", "https://watch.example/"))

@@ -232,6 +232,6 @@ def test_no_resolution_repeats_the_headline_of_its_problem():
             state = recovery.describe(finding, doubt, Round(0, 0, Diagnoses("", (), ())))
             end = Notice("resolved", 9, finding, doubt, outcome=outcome, recovery=state)
             message = Message("s", [end])
-            assert "bad news" not in message.body
-            assert message.title.endswith(f": {state} in mails")
+            assert ("bad news" in message.body) is (not state)
+            assert message.title.endswith(f": {state or f'{name} is no longer reported'} in mails")
             assert message.title.startswith("[s] Resolved: ") is (not doubt)

@@ -225,7 +225,14 @@ def test_the_page_counts_jobs_by_state_and_lists_the_unusual():
     root = parsed(content.page(view, None, NOW, Choice()))
     row = queue_table(root)["bull:b"]
     columns = ("Status", "Waiting", "Active", "Delayed", "Waiting for children", "Failed")
-    assert [row[name] for name in columns] == ["ok", "1", "2", "500 460 retrying", "7", "unknown"]
+    assert [row[name] for name in columns] == [
+        "ok",
+        "1",
+        "2",
+        "500 460 rescheduled",
+        "7",
+        "unknown",
+    ]
     unusual = root.find(".//section[@id='unusual']")
     assert texts(unusual, ".//h2") == ["Unusual since the last digest"]
     assert texts(unusual, ".//span[@class='title']") == ["bull:b: jobs no longer arrive"]

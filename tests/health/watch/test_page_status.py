@@ -73,7 +73,9 @@ def test_outcomes_and_recent_events_are_shown(tmp_path):
     flush = Notice("event", NOW - 300, replace(problem(), what="Redis was flushed"))
     history.record(NOW, {}, None, [flush, ended])
     root = rendered(HEALTHY, history)
-    assert "bull:a: workers are back" in texts(root, ".//section[@id='ended']//summary")[0]
+    assert (
+        "bull:a: Resolved: workers are back" in texts(root, ".//section[@id='ended']//summary")[0]
+    )
     assert "5m ago: Redis was flushed" in texts(root, ".//header")[0]
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from sturdis.access.bullmq.reader import Job
 from sturdis.cli.shared.durations import unix_time
+from sturdis.health.watch.judge.reruns import ONLY_IF_UNINTENDED
 from sturdis.queues.find import Search
 from tests.health.watch.story import MINUTE, START, Story
 from tests.support.running import commands_in
@@ -67,3 +68,14 @@ def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed
         assert len(retried) >= (0.98 if share == 1 else 0.8) * len(of_the_bug)
     for alert in alerts:
         assert {job.id for job in selected(alert.finding.do, before + during + after)} <= of_the_bug
+
+
+@pytest.mark.parametrize(("error", "has_warning"), [("declined", True), ("a bug", False)])
+def test_a_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_warning):
+    random, story = Random(1), Story()  # noqa: S311  no secret
+    story.steadily(40, 10, lambda: "failed" if random.random() < 0.1 else "completed", "declined")
+    story.steadily(2, 100, lambda: "failed" if random.random() < 0.7 else "completed", error)
+    story.steadily(20)
+    alert, end = story.told
+    for advice in (alert.finding.do, end.retry):
+        assert (ONLY_IF_UNINTENDED[1:] in advice) is has_warning

@@ -193,3 +193,16 @@ def test_an_incident_does_not_change_the_usual_wait_or_run_time(fetched, seconds
     assert [notice.kind for notice in story.told] == ["problem", "resolved"]
     assert story.activity.names["mail"].wait == pytest.approx(usual.wait, abs=1)
     assert story.activity.names["mail"].duration == pytest.approx(usual.duration, abs=0.1)
+
+
+def test_an_outage_ends_although_every_round_sees_a_job_that_was_just_added():
+    story = Story()
+    story.steadily(30)
+    work(story, 10, 4, 0, "workers.none")
+    for _round in range(6):
+        while story.waiting:
+            story.work()
+        story.now += MINUTE
+        story.add()
+        story.round(after=0)
+    assert [notice.kind for notice in story.told] == ["problem", "resolved"]

@@ -85,3 +85,5 @@ class AffectedJobs(Struct, frozen=True):
     """Their job name; empty: any."""
     signatures: tuple[str, ...] = ()
     """Their errors, or `ANY_ERROR`; empty if they cannot be told from the usual failures."""
+    has_usual_error: bool = False
+    """Whether jobs also fail with one of these errors outside incidents, perhaps on purpose."""

@@ -87,7 +87,7 @@ def plan_incidents(make, jobs):
 class World:
     """The events of a queue whose jobs run first in, first out, as (time, kind, job, detail)."""
 
-    def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, healthy=None):
+    def __init__(self, concurrency, jobs, deployments, incidents=(), limiter=None, *, healthy=None):
         self.jobs, self.incidents, self.events = jobs, incidents, []
         self._concurrency, self._random = concurrency, Random(len(jobs))  # noqa: S311  no secret
         gone = [(each.start, each.end) for each in incidents if each.kind == "workers gone"]
@@ -221,5 +221,7 @@ def generate(application, seed, weeks):
         jobs = sorted(job for jobs in lists for job in jobs)
         setting = concurrency, jobs, deployments
         healthy = World(*setting, (), LIMITERS.get(name))
-        troubled = World(*setting, [*plan_incidents(make, jobs)], LIMITERS.get(name), healthy)
+        troubled = World(
+            *setting, [*plan_incidents(make, jobs)], LIMITERS.get(name), healthy=healthy
+        )
         yield name, healthy, troubled, absences

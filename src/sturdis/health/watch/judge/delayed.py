@@ -60,7 +60,8 @@ def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
     finding = _describe(context, pile, delayed)
     if reason := _why_harmless(context, pile, excess):
         logger.debug("%s: %d delayed jobs, but %s", context.queue.name, delayed, reason)
-        if not pile.is_incident and context.now - pile.since >= context.late_seconds:
+        is_news = not pile.is_incident and delays.usual.jobs >= STEADY_JOBS
+        if is_news and context.now - pile.since >= context.late_seconds:
             context.unusual.append(finding)
         return None
     pile.is_incident = True
@@ -109,6 +110,9 @@ def _describe(context: QueueContext, pile: Pile, delayed: int) -> Diagnosis:
         possible(causes),
         steps(
             step("list the delayed jobs, and check where they come from", find),
+            "to see when a job is due, pass its ID to `queues show`",
+            "existing jobs keep their delay after you fix the cause. To run them now, select them "
+            "with `queues promote`",
             f"if this is intended, pass {expected.ignoring(queue, PILING_UP)}",
         ),
         since=pile.since,

@@ -170,7 +170,11 @@ def _drop_incidents(context: QueueContext) -> None:
 def _affected(subjects: Subjects) -> list[AffectedJobs]:
     return [
         AffectedJobs(
-            runs.failing.since, runs.last_failed, reruns.selectable(name), runs.incident_errors
+            runs.failing.since,
+            runs.last_failed,
+            reruns.selectable(name),
+            runs.incident_errors,
+            has_usual_error=any(map(runs.errors.get, runs.incident_errors)),
         )
         for name, runs in subjects.values()
         if runs.failing
@@ -261,7 +265,9 @@ def _name_of_streak(record: Record) -> str:
         if total.failed_in_a_row and (runs.last_failed or 0) >= total.first_in_row
     }
     name = max(streaks, key=streaks.__getitem__, default=UNNAMED)
-    return name if total.failed_in_a_row - streaks.get(name, 0) < FEW else UNNAMED
+    own = streaks.get(name, 0)
+    is_nearly_all = own >= MOST * total.failed_in_a_row and total.failed_in_a_row - own < FEW
+    return name if is_nearly_all else UNNAMED
 
 
 def _failing_on_their_own(record: Record) -> list[str]:

@@ -30,11 +30,11 @@ _BY_ID = {
     UNREACHABLE: "Redis is reachable again",
     visibility.ARCHIVER_LOST: "the backup process is connected again",
     visibility.REPLICA_LOST: "all replicas are connected again",
-    "archive": "the backup no longer has the reported problem",
     "clients": "Redis has free connections again",
     "clients.churn": "clients have stopped reconnecting",
     "clients.denied": "Redis has stopped denying access to clients",
     "clients.hung": "no hung client is detected",
+    "clients.slow": "all clients are keeping up with their replies again",
     "disk.slow": "the disk is keeping up again",
     "errors.rising": "the server's error count has stopped rising",
     "flows.stuck": "no stuck parent job is detected",
@@ -62,9 +62,12 @@ _PROMISES = {check.id: check.promise for check in CHECKS}
 
 
 def describe(finding: Diagnosis, doubt: str, round_: Round) -> str:
-    """Return the phrase for a finding that has ended; `doubt` is its note if no fix was seen."""
+    """Return the phrase for a finding that has ended; `doubt` is its note if no fix was seen.
+
+    It is empty if nothing more is known than that the finding is no longer reported.
+    """
     if doubt == notices.LAPSED:
-        return f"{finding.id} is no longer tracked"
+        return ""
     if doubt in _WITHOUT_A_FIX:
         return _WITHOUT_A_FIX[doubt]
     if finding.job_names:
@@ -76,4 +79,4 @@ def describe(finding: Diagnosis, doubt: str, round_: Round) -> str:
         result.check == finding.id for result in round_.diagnoses.passed
     ):
         return _PROMISES[finding.id]
-    return f"the {finding.id} check finds no problem"
+    return ""

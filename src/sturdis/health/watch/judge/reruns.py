@@ -18,6 +18,11 @@ from sturdis.model.commands import Commands
 CLOCK_SECONDS = 1
 """Widens a period, since events have the server's time and jobs have their worker's."""
 
+ONLY_IF_UNINTENDED = (
+    "check the error before you retry anything. It also occurred before this incident, so these "
+    "jobs may be meant to fail, like a declined payment. Only if they are not, retry them"
+)
+
 
 def selectable(name: str) -> str:
     """Return a job name for `--name`; empty if it was grouped or shortened."""
@@ -38,6 +43,8 @@ def retry_step(
     """Return a step that retries the failed jobs; empty if they cannot be told from others."""
     known = [jobs for jobs in affected if jobs.signatures]
     retries = [queue_task(commands, "retry", queue, *filters) for filters in _selections(known)]
+    if any(jobs.has_usual_error for jobs in known):
+        purpose = ONLY_IF_UNINTENDED
     return step(purpose, *retries) if retries else ""
 
 

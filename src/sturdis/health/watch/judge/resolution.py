@@ -93,14 +93,20 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
     if queue and kept and unretried:
         sentences.append(f"The queue has {counted(kept, 'failed job')}.")
         if unretried < kept:
-            sentences.append(f"At least {unretried:,} of them failed during the incident.")
+            sentences.append(
+                f"At least {unretried:,} of them failed during the incident, including any "
+                "unrelated failures."
+            )
         retry = _failed_advice(queue.queue, commands, affected, period)
         outcome = FAILED_LEFT
     if queue and (in_backoff := _in_backoff(finding, queue, round_)):
         sentences.append(in_backoff)
         # Attempts may have failed after the last job that ran out of them.
         attempts = [replace(jobs, until=round_.at) for jobs in affected] or [period]
-        purpose = "skip the backoff of the jobs that this incident affected"
+        purpose = (
+            "skip the backoff of the jobs that failed an attempt in this incident. Any others, "
+            "such as earlier ones, keep their schedule"
+        )
         retry = steps(retry, reruns.promote_step(purpose, queue.queue, commands, attempts))
         outcome = outcome or IN_BACKOFF
     if dropped := _dropped(counts, failed, kept):

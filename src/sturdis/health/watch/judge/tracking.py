@@ -52,7 +52,7 @@ EASED_ROUNDS = 5
 """Rounds at a lower urgency after which a server problem is sent again if it gets worse. It doubles
 each time."""
 
-FLAPS = "This problem has come back. The alert will be resolved after {} checks without it."
+FLAPS = "A similar alert ended recently, so this one stays open until {} checks find no problem."
 
 ALSO = "Newly affected: {}."
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.facts import Client
 from sturdis.health.doctor.history import FEW, HOUR
 from sturdis.health.doctor.judge import expected
 from sturdis.health.doctor.judge.advice import jobs_are, possible, queue_task, sentences
@@ -31,6 +32,8 @@ BACKLOG = "queue.backlog"
 
 DEPLOYMENT_SECONDS = 150
 """How long workers may be away before their absence is more than a deployment."""
+
+STARTUP_SECONDS = 2
 
 LONG_LIMIT_SECONDS = HOUR
 """A rate limit may hold a queue for this long, since hourly quotas are common."""
@@ -108,6 +111,11 @@ def _stop(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis 
     return None
 
 
+def has_started_up(worker: Client) -> bool:
+    """Return whether a worker has been connected for long enough to pick up a job."""
+    return worker.age is None or worker.age >= STARTUP_SECONDS
+
+
 def _note_service(context: QueueContext, *, has_stop: bool) -> None:
     """Record whether workers serve the queue in this round."""
     record = context.record
@@ -117,7 +125,7 @@ def _note_service(context: QueueContext, *, has_stop: bool) -> None:
             record.waits.backlog.explain(context.now)
         return
     round_began = max(record.watched_since, context.now - context.every)
-    if context.workers or record.waits.last_fetch > round_began:
+    if any(map(has_started_up, context.workers or ())) or record.waits.last_fetch > round_began:
         record.last_served = context.now
 
 

@@ -26,7 +26,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import listed, shortened, visible
 
 PHONE_LENGTH = 1000
-"""The length beyond which a message keeps only the first step of all but its first item."""
+"""The length beyond which a message leaves out the causes for all but its first item."""
 
 TITLE_LENGTH = 200
 
@@ -106,7 +106,7 @@ class Message(Struct, frozen=True, dict=True):
     def summary(self, limit: float = inf) -> str:
         """Return the short body of the message, without its title and link.
 
-        Every item keeps its facts and its first step, unless that exceeds `limit`, which is a
+        Every item keeps its facts and its steps, unless that exceeds `limit`, which is a
         service's limit in bytes. The commands that bring jobs back are the last advice to go.
         """
         details = [Detail.CAUSES] * len(self.groups)
@@ -114,7 +114,7 @@ class Message(Struct, frozen=True, dict=True):
         undos = {n for n, group in enumerate(self.groups) if any(map(brings_jobs_back, group))}
         room = limit - _size(SHORTENED)
         steps: list[tuple[Detail, float, set[int]]] = [
-            (Detail.ALL_FACTS, min(room, PHONE_LENGTH), {0, *undos}),
+            (Detail.ALL_STEPS, min(room, PHONE_LENGTH), {0}),
             (Detail.ALL_STEPS, room, set()),
             (Detail.ALL_FACTS, room, undos),
             (Detail.FIRST_STEP, room, set()),

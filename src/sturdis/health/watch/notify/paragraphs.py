@@ -89,7 +89,9 @@ def _shown(finding: Diagnosis, detail: Detail) -> Diagnosis:
 
 def _facts(notice: Notice, detail: Detail) -> str:
     if notice.kind == "resolved":
-        return " ".join(filter(None, (notice.note, notice.queue_state)))
+        # Without a recovery, the headline has only the finding's ID.
+        original = "" if notice.recovery else f"The original alert was: {notice.finding.what}."
+        return " ".join(filter(None, (original, notice.note, notice.queue_state)))
     evidence = notice.finding.seen.removeprefix(f"{notice.finding.place}: ")
     if detail < Detail.ALL_FACTS:
         evidence = _first_facts(evidence)

@@ -16,7 +16,7 @@ from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.facts import ServerActivity
 from sturdis.health.doctor.observe.routine import Focus, Glance
 from sturdis.health.verify.checks import CHECKS
-from sturdis.health.watch.judge import rules, sampling
+from sturdis.health.watch.judge import rules, sampling, waiting
 from sturdis.health.watch.judge.tracking import Tracked
 from sturdis.health.watch.observe.event_reader import Feed
 from sturdis.health.watch.rounds import Round
@@ -160,7 +160,9 @@ class Observer(AbstractContextManager["Observer"]):
         hints = [*sampling.hints(snapshot, self._snapshots.get(queue), tally, now)]
         is_due = self._backoff[queue].is_due(hints, self._round)
         # If CLIENT LIST is refused, assume workers, or the queue would be sampled in every round.
-        has_workers = isinstance(clients.clients, Unseen) or bool(clients.named_for(queue))
+        has_workers = isinstance(clients.clients, Unseen) or any(
+            map(waiting.has_started_up, clients.named_for(queue))
+        )
         return is_due or sampling.is_troubled(
             snapshot, tally, expected, now, has_workers=has_workers
         )

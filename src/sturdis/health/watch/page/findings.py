@@ -10,6 +10,7 @@ from sturdis.health.watch.observe.backup import ArchiveView
 from sturdis.health.watch.page import markup
 from sturdis.health.watch.page.charts import when
 from sturdis.model.commands import PLAIN
+from sturdis.model.report import Severity
 from sturdis.text import pages
 from sturdis.text.pages import text
 from sturdis.text.pasteable import COMMAND_INDENT, split_commands
@@ -54,8 +55,9 @@ def _command(command: str) -> str:
 def problems(findings: Sequence[Diagnosis], note: Note, limit: int | None) -> Iterator[str]:
     """Yield the rows of current problems, which are given worst first."""
     groups = _grouped(findings)
-    # A server problem has no row in the queue table, so the worst one always leads.
-    server_problem = next((group for group in groups if not group[0].place), None)
+    # A server problem has no row in the queue table, so the worst one leads unless it is minor.
+    major = (group for group in groups if group[0].severity is not Severity.MINOR)
+    server_problem = next((group for group in major if not group[0].place), None)
     groups.sort(key=lambda group: group is not server_problem)
     collapsed = [finding for group in groups[VISIBLE_ROWS:] for finding in group]
     label = counted(len(collapsed), "more problem")

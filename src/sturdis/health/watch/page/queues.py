@@ -50,7 +50,7 @@ def _cells(view: View, name: str) -> dict[str, _Cell]:
         "Completed/min": _Cell(figures.throughput if figures else None),
         "Failed/min": _Cell(figures.failures if figures else None, is_failure=True),
         "Failed": _Cell(counts.get("failed"), is_failure=True),
-        "Delayed": _Cell(counts.get("delayed"), f"{retrying:,} retrying" if retrying else ""),
+        "Delayed": _Cell(counts.get("delayed"), f"{retrying:,} rescheduled" if retrying else ""),
         "Waiting for children": _Cell(counts.get("waiting-children")),
     }
 

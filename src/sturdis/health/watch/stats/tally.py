@@ -89,6 +89,7 @@ class Tally:
         """Seconds until the queue's rate limit expires; 0 if no job waits for one."""
         self._delays = DelayTotals()
         self._first_failure: float | None = None
+        self._latest_wait = 0.0
         self._round = self._removed = self._retried = 0
         self._failed_names: Counter[str] = Counter()
         self._round_began = float("inf")
@@ -248,6 +249,7 @@ class Tally:
         self.record.waits.add(at, wait, self.every)
         if wait is not None:
             job.waited = wait
+            self._latest_wait = max(wait, 0.001)  # 0 stands for unknown
             for runs in self._runs_of(job_id, job):
                 runs.waited(wait)
         job.ready = None
@@ -406,7 +408,9 @@ class Tally:
         wait = self.wait(snapshot, now)
         backlog = record.waits.backlog
         had_outage = backlog is not None and (backlog.is_late or backlog.is_explained)
-        record.waits.advance(now, wait, snapshot.waiting, self.every)
+        # On a busy queue, the next job can be gone in every round before its age is read.
+        known_wait = (wait or self._latest_wait) if snapshot.waiting else wait
+        record.waits.advance(now, known_wait, snapshot.waiting, self.every)
         self._settle_timings(had_outage=had_outage)
         if not (delayed := snapshot.counts.get("delayed", 0)):
             record.retrying.clear()  # a drain or a clean ends them without an event
@@ -440,6 +444,7 @@ class Tally:
         self._failed_names = Counter()
         self._delays = DelayTotals()
         self._first_failure = None
+        self._latest_wait = 0.0
         self._removed = 0
         self._retried = 0
         self._round += 1
