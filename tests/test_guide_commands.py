@@ -174,7 +174,7 @@ def test_each_way_to_restore_returns_the_jobs(reader):
     reader.run(removed)
     assert reader.waiting() == 5
     reader.run(f"sturdis archive status {URL} ./backup")
-    reader.placeholders["redis://SNAPSHOT-HOST:6379"] = reader.placeholders[URL]
+    reader.placeholders["redis://127.0.0.1:6390"] = reader.placeholders[URL]
     assert "Exported 13 jobs" in reader.run(export)
     reader.stack.close()  # stops the original server and its backup
     reader.server = reader.start_server("redis://NEW-HOST:6379")
