@@ -13,29 +13,26 @@ from statistics import multimode
 from msgspec.structs import replace
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.health.doctor.history import FEW, HOUR, WITHHELD
+from sturdis.health.doctor.history import FEW, HOUR
 from sturdis.health.doctor.judge import expected, outcomes
-from sturdis.health.doctor.judge.advice import jobs_are, possible, sentences, steps
+from sturdis.health.doctor.judge.advice import jobs_are, possible
 from sturdis.health.doctor.judge.outcomes import STALLED
 from sturdis.health.watch.activity import ANY_ERROR, UNNAMED, AffectedJobs
 from sturdis.health.watch.judge import reruns, retrying
-from sturdis.health.watch.judge.queue_context import ALL_JOBS, LAPSE, MAX_NAMES_SHOWN, QueueContext
+from sturdis.health.watch.judge.failure_alerts import Subjects, describe, explained, with_reruns
+from sturdis.health.watch.judge.queue_context import ALL_JOBS, LAPSE, QueueContext
 from sturdis.health.watch.notices import FAILING
 from sturdis.health.watch.stats.failure_baseline import (
     LIMITS,
     LONG_STREAK,
-    MIN_RUNS,
     STREAK,
-    Failing,
-    Runs,
 )
 from sturdis.health.watch.stats.record import Record
 from sturdis.health.watch.stats.tally import OTHER_NAMES
-from sturdis.model.bullmq.failures import grouped
 from sturdis.model.bullmq.signature import signature_id
 from sturdis.model.report import Severity
 from sturdis.text.logs import Logger
-from sturdis.text.units import counted, lasting, listed, printable, shortened
+from sturdis.text.units import lasting
 
 logger = Logger(__name__)
 
@@ -52,11 +49,6 @@ MANY_SCHEDULERS = 5
 
 PUT_BACK = ("jobs.retrying", "jobs.looping", "jobs.stalling")
 """Doctor's findings on jobs that run again and again without an end."""
-
-LIST_FAILED = "list the failed jobs with their errors, and fix the cause"
-
-Subjects = dict[str, tuple[str, Runs]]
-"""The failing schedulers and job names by their description, each with its job name."""
 
 
 def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
@@ -228,25 +220,8 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
         total.forget_pending()
 
     context.certain.add(FAILING)
-    finding = _describe(context, subjects, every_job_fails=every_job_fails)
-    return _with_reruns(_explained(finding, context, from_doctor), context, _affected(subjects))
-
-
-def _with_reruns(
-    finding: Diagnosis, context: QueueContext, affected: Sequence[AffectedJobs]
-) -> Diagnosis:
-    """Note which jobs a finding affects, and add the command that runs only those again."""
-    context.affected += affected
-    queue = context.queue
-    # More jobs will fail before somebody runs the command.
-    ongoing = [replace(jobs, until=None) for jobs in affected]
-    rerun = ""
-    if finding.id == retrying.RETRYING:
-        rerun = reruns.promote_step(retrying.PROMOTE, queue.queue, context.commands, ongoing)
-    elif queue.failed_jobs:
-        purpose = "then retry the jobs that failed in this incident"
-        rerun = reruns.retry_step(purpose, queue.queue, context.commands, ongoing)
-    return replace(finding, do=steps(finding.do, rerun))
+    finding = describe(context, subjects, every_job_fails=every_job_fails)
+    return with_reruns(explained(finding, context, from_doctor), context, _affected(subjects))
 
 
 def _since_first_alert(context: QueueContext, finding: Diagnosis, *errors: str) -> AffectedJobs:
@@ -323,103 +298,6 @@ def _is_queue_wide(context: QueueContext, subjects: Subjects) -> bool:
     return _most_failures(subjects) < MOST * total.failed_lately
 
 
-def _describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
-    record = context.record
-    since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
-    names = sorted({name for name, _runs in subjects.values()})
-    if not all(map(reruns.selectable, names)):
-        names = []
-
-    evidence = []
-    for subject, (_name, runs) in subjects.items():
-        evidence.append(_counts(runs) if subject == ALL_JOBS else f"{subject}: {_counts(runs)}")
-    if ALL_JOBS in subjects:
-        affected = [
-            printable(name)
-            for name, runs in record.names.items()
-            if name and (runs.last_failed or 0) >= since
-        ]
-        if affected:
-            evidence.insert(1, f"job names: {listed(affected, MAX_NAMES_SHOWN)}")
-
-    if every_job_fails:
-        what = "all jobs are failing"
-    elif ALL_JOBS in subjects:
-        what = "more jobs are failing than usual"
-    elif len(subjects) == 1:
-        (subject,) = subjects
-        what = f"{shortened(subject, 60)} is failing"
-    else:
-        what = "several kinds of jobs are failing"
-
-    do = expected.failure_advice(context.queue, context.commands)
-    if context.queue.failed_jobs:
-        jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
-        do = reruns.find_step(LIST_FAILED, context.queue.queue, context.commands, jobs, "failed")
-
-    is_critical = every_job_fails or any(
-        _stops_main_work(record, *jobs) for jobs in subjects.values()
-    )
-    return Diagnosis(
-        "jobs.failing" if every_job_fails else "jobs.name_failing",
-        Severity.CRITICAL if is_critical else Severity.SERIOUS,
-        what,
-        f"{context.queue.name}: {sentences(*evidence)}",
-        "A job that has used all its attempts is not retried automatically.",
-        do,
-        since=since,
-        subjects=tuple(subjects),
-        job_names=tuple(names),
-    )
-
-
-def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
-    """Return whether all jobs fail that have the name of most of the queue's jobs."""
-    is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
-    all_fail = runs.failed_in_a_row >= max(STREAK, runs.failed_lately / 2)
-    return all_fail and record.is_main_name(name) and not is_scheduled
-
-
-def _counts(runs: Runs) -> str:
-    failing = runs.failing or Failing(0)
-    finished = failing.failed + failing.completed_between
-    if failing.completed_between:
-        jobs = f"{failing.failed:,} of {finished:,} jobs ({failing.failed / finished:.0%})"
-    elif failing.failed > 1:
-        jobs = f"{failing.failed:,} jobs in a row"
-    else:
-        jobs = "1 job"
-    facts = [f"{jobs} failed after all attempts"]
-    if runs.usual_runs >= MIN_RUNS:
-        percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
-        facts.append(f"the usual failure rate is {percent:g}%")
-    if failing.is_over:
-        facts.append(
-            f"{counted(failing.completed_in_a_row, 'job has', 'jobs have')} completed since"
-        )
-    return sentences(*facts)
-
-
-def _explained(
-    finding: Diagnosis, context: QueueContext, from_doctor: Sequence[Diagnosis]
-) -> Diagnosis:
-    """Add the most frequent error of the incident, and doctor's cause if the library raised it."""
-    seconds = context.now - (finding.since or 0) + 1
-    failures = [
-        failure for failure in outcomes.failures_of(context.queue) if failure.age <= seconds
-    ]
-    if not failures:
-        return finding
-    error = grouped(failures)[0].reason
-    if error and error != WITHHELD:
-        finding = replace(finding, seen=f"{finding.seen}. Most frequent error: {printable(error)}")
-    if error.startswith(outcomes.current_signs(failures)):
-        for cause in from_doctor:
-            if cause.id in ("jobs.aborted", "jobs.stalling"):
-                return replace(finding, id=cause.id, what=cause.what, why=cause.why, do=cause.do)
-    return finding
-
-
 def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
     """Return doctor's finding if counts cannot show the problem, with the jobs that it affects."""
     finding = _trusted_finding(context, from_doctor)
@@ -438,7 +316,7 @@ def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagn
     else:
         errors = [failure.signature for failure in outcomes.failures_of(context.queue)]
     most_frequent = multimode(errors)[:1]
-    return _with_reruns(finding, context, [_since_first_alert(context, finding, *most_frequent)])
+    return with_reruns(finding, context, [_since_first_alert(context, finding, *most_frequent)])
 
 
 def _trusted_finding(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
@@ -477,7 +355,7 @@ def _any_failure(context: QueueContext) -> Diagnosis | None:
         queue = replace(context.queue, is_watched=True)
         finding = expected.any_failure(queue, jobs, context.now - last, first, context.commands)
         affected = replace(_since_first_alert(context, finding, ANY_ERROR), until=last)
-        return _with_reruns(finding, context, [affected])
+        return with_reruns(finding, context, [affected])
     if context.now - last > LAPSE:
         context.lapsed.add(FAILING)
     elif notified and notified.id == "jobs.failed" and total.failed_in_a_row:
@@ -521,4 +399,4 @@ def _crashing(context: QueueContext) -> Diagnosis | None:
         subjects=(ALL_JOBS,),
     )
     stalled = _since_first_alert(context, finding, signature_id(STALLED))
-    return _with_reruns(finding, context, [stalled])
+    return with_reruns(finding, context, [stalled])

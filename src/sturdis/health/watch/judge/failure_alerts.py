@@ -1,0 +1,143 @@
+"""Words the alerts that failing.py has decided on."""
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from sturdis.health.doctor.diagnosis import Diagnosis
+from sturdis.health.doctor.history import WITHHELD
+from sturdis.health.doctor.judge import expected, outcomes
+from sturdis.health.doctor.judge.advice import sentences, steps
+from sturdis.health.watch.activity import AffectedJobs
+from sturdis.health.watch.judge import reruns, retrying
+from sturdis.health.watch.judge.queue_context import ALL_JOBS, MAX_NAMES_SHOWN, QueueContext
+from sturdis.health.watch.stats.failure_baseline import (
+    MIN_RUNS,
+    STREAK,
+    Failing,
+    Runs,
+)
+from sturdis.health.watch.stats.record import Record
+from sturdis.model.bullmq.failures import grouped
+from sturdis.model.report import Severity
+from sturdis.text.units import counted, listed, printable, shortened
+
+LIST_FAILED = "list the failed jobs with their errors, and fix the cause"
+
+Subjects = dict[str, tuple[str, Runs]]
+"""The failing schedulers and job names by their description, each with its job name."""
+
+
+def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
+    """Return one finding for the incidents of these subjects."""
+    record = context.record
+    since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
+    names = sorted({name for name, _runs in subjects.values()})
+    if not all(map(reruns.selectable, names)):
+        names = []
+
+    evidence = []
+    for subject, (_name, runs) in subjects.items():
+        evidence.append(_counts(runs) if subject == ALL_JOBS else f"{subject}: {_counts(runs)}")
+    if ALL_JOBS in subjects:
+        affected = [
+            printable(name)
+            for name, runs in record.names.items()
+            if name and (runs.last_failed or 0) >= since
+        ]
+        if affected:
+            evidence.insert(1, f"job names: {listed(affected, MAX_NAMES_SHOWN)}")
+
+    if every_job_fails:
+        what = "all jobs are failing"
+    elif ALL_JOBS in subjects:
+        what = "more jobs are failing than usual"
+    elif len(subjects) == 1:
+        (subject,) = subjects
+        what = f"{shortened(subject, 60)} is failing"
+    else:
+        what = "several kinds of jobs are failing"
+
+    do = expected.failure_advice(context.queue, context.commands)
+    if context.queue.failed_jobs:
+        jobs = AffectedJobs(since, name=names[0] if len(names) == 1 else "")
+        do = reruns.find_step(LIST_FAILED, context.queue.queue, context.commands, jobs, "failed")
+
+    is_critical = every_job_fails or any(
+        _stops_main_work(record, *jobs) for jobs in subjects.values()
+    )
+    return Diagnosis(
+        "jobs.failing" if every_job_fails else "jobs.name_failing",
+        Severity.CRITICAL if is_critical else Severity.SERIOUS,
+        what,
+        f"{context.queue.name}: {sentences(*evidence)}",
+        "A job that has used all its attempts is not retried automatically.",
+        do,
+        since=since,
+        subjects=tuple(subjects),
+        job_names=tuple(names),
+    )
+
+
+def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
+    """Return whether all jobs fail that have the name of most of the queue's jobs."""
+    is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
+    all_fail = runs.failed_in_a_row >= max(STREAK, runs.failed_lately / 2)
+    return all_fail and record.is_main_name(name) and not is_scheduled
+
+
+def _counts(runs: Runs) -> str:
+    failing = runs.failing or Failing(0)
+    finished = failing.failed + failing.completed_between
+    if failing.completed_between:
+        jobs = f"{failing.failed:,} of {finished:,} jobs ({failing.failed / finished:.0%})"
+    elif failing.failed > 1:
+        jobs = f"{failing.failed:,} jobs in a row"
+    else:
+        jobs = "1 job"
+    facts = [f"{jobs} failed after all attempts"]
+    if runs.usual_runs >= MIN_RUNS:
+        percent = round(100 * runs.usual_failures / runs.usual_runs, 1)
+        facts.append(f"the usual failure rate is {percent:g}%")
+    if failing.is_over:
+        facts.append(
+            f"{counted(failing.completed_in_a_row, 'job has', 'jobs have')} completed since"
+        )
+    return sentences(*facts)
+
+
+def explained(
+    finding: Diagnosis, context: QueueContext, from_doctor: Sequence[Diagnosis]
+) -> Diagnosis:
+    """Add the most frequent error of the incident, and doctor's cause if the library raised it."""
+    seconds = context.now - (finding.since or 0) + 1
+    failures = [
+        failure for failure in outcomes.failures_of(context.queue) if failure.age <= seconds
+    ]
+    if not failures:
+        return finding
+    error = grouped(failures)[0].reason
+    if error and error != WITHHELD:
+        finding = replace(finding, seen=f"{finding.seen}. Most frequent error: {printable(error)}")
+    if error.startswith(outcomes.current_signs(failures)):
+        for cause in from_doctor:
+            if cause.id in ("jobs.aborted", "jobs.stalling"):
+                return replace(finding, id=cause.id, what=cause.what, why=cause.why, do=cause.do)
+    return finding
+
+
+def with_reruns(
+    finding: Diagnosis, context: QueueContext, affected: Sequence[AffectedJobs]
+) -> Diagnosis:
+    """Note which jobs a finding affects, and add the command that runs only those again."""
+    context.affected += affected
+    queue = context.queue
+    # More jobs will fail before somebody runs the command.
+    ongoing = [replace(jobs, until=None) for jobs in affected]
+    rerun = ""
+    if finding.id == retrying.RETRYING:
+        rerun = reruns.promote_step(retrying.PROMOTE, queue.queue, context.commands, ongoing)
+    elif queue.failed_jobs:
+        purpose = "then retry the jobs that failed in this incident"
+        rerun = reruns.retry_step(purpose, queue.queue, context.commands, ongoing)
+    return replace(finding, do=steps(finding.do, rerun))
