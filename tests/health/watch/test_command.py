@@ -31,7 +31,7 @@ def test_cron_rounds_respect_silence_and_report_failed_heartbeat(tmp_path):
     (message,) = map(json.loads, team.bodies)
     assert message["text"].startswith("[shop] mails: jobs are waiting")
     assert 'did you mean "jobs.lost"?' in last.stderr
-    assert last.stdout.startswith("[shop] bull:mails: jobs are waiting")
+    assert last.stdout.startswith("[shop] mails: jobs are waiting")
     assert message["text"].endswith("\nhttps://watch.example/")
     problems = [notice["id"] for notice in team.notices if notice["kind"] == "problem"]
     assert sorted(problems) == ["watch.heartbeat", "workers.none"]

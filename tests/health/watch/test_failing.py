@@ -288,12 +288,17 @@ def test_the_first_success_of_another_name_resolves_nothing(end):
     assert "resolved" not in kinds(story.steadily(30))
 
 
-def test_jobs_that_their_processor_postpones_are_not_failing():
+def test_jobs_that_their_processor_postpones_are_not_failing_until_a_later_step_throws():
     story = Story()
     story.steadily(20)
     for _job in range(100):
         story.run("export", "delayed", error="")
     assert story.steadily(30) == []
+    for job in sorted(story.tally.record.retrying):
+        story.event("waiting", job)
+        story.waiting.append(job)
+        story.work("delayed", error="a bug")
+    assert story.steadily(3) == [("problem", "jobs.retrying")]
 
 
 @pytest.mark.parametrize("end", ["failed", "delayed"])

@@ -45,6 +45,11 @@ class Backoff(Struct, omit_defaults=True):
         if len(self.errors) < SAMPLED_JOBS:
             self.errors[job_id] = None
 
+    def add_again(self, job_id: str) -> None:
+        """Note a later attempt. A job that was only postponed before may have failed this time."""
+        if self.errors.get(job_id) == "":
+            self.errors[job_id] = None
+
     @property
     def is_large(self) -> bool:
         """Whether there are too many jobs for bad luck."""

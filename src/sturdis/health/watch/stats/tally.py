@@ -212,6 +212,8 @@ class Tally:
                 runs = self._runs_named(job.name)
                 runs.backoff = runs.backoff or Backoff(job.started)
                 runs.backoff.add(to_text(job_id), job.started, at)
+            elif backoff := self._runs_named(job.name).backoff:
+                backoff.add_again(to_text(job_id))
             job.was_put_back = True
             job.started = None
         if len(self.record.retrying) < MAX_RETRYING:
