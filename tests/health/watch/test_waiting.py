@@ -206,3 +206,13 @@ def test_an_outage_ends_although_every_round_sees_a_job_that_was_just_added():
         story.add()
         story.round(after=0)
     assert [notice.kind for notice in story.told] == ["problem", "resolved"]
+
+
+def test_batches_of_slow_jobs_are_one_incident_until_the_jobs_are_fast_again():
+    story = Story()
+    work(story, 60, 4, 4, seconds=1)
+    for _batch in range(4):
+        work(story, 1, 50, 0)
+        work(story, 100, 0, 2, seconds=30)
+    assert [notice.kind for notice in story.told] == ["problem"]
+    assert work(story, 4, 4, 4, seconds=1) == [("resolved", "queue.backlog")]

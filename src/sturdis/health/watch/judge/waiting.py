@@ -57,6 +57,9 @@ STANDING_WITH_FEW = 6
 GROWING = 2
 DRAINING = 24
 
+STILL_SLOW = 18
+"""How long slow jobs keep an alert open after their backlog has drained, in the same unit."""
+
 SLOW_CAUSES = possible(("a service that the jobs call is slow", "a deployment made them slower"))
 SLOW_FIX = (
     "check the services that these jobs call. If one is overloaded, more workers will not help"
@@ -95,9 +98,27 @@ def judge(
     backlog = context.record.waits.backlog
     if backlog and _needs_alert(context, backlog, from_doctor, is_failing=is_failing):
         backlog.is_late = True
+        context.record.waits.last_incident = context.now
         return _with_cause(context, backlog, from_doctor)
     _note_unusual(context, from_doctor)
-    return None
+    return _still_slow(context)
+
+
+def _still_slow(context: QueueContext) -> Diagnosis | None:
+    """Keep the alert on a backlog open while its jobs stay slow, or each batch would raise one."""
+    notified = context.notified.get(WAITING)
+    if notified is None or notified.id != BACKLOG:
+        return None
+    if context.now - context.record.waits.last_incident > STILL_SLOW * context.late_seconds:
+        return None
+    slow = _slow_jobs(context, notified.since or 0)
+    if not slow or not context.record.total.slow_duration:
+        return None
+    evidence = sentences(f"{jobs_are(context.queue.after.waiting)} waiting", *slow)
+    what = "jobs are still taking longer than usual"
+    return replace(
+        notified, what=what, seen=f"{context.queue.name}: {evidence}", why=SLOW_CAUSES, do=SLOW_FIX
+    )
 
 
 def _stop(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
@@ -191,7 +212,7 @@ def _why_late(
             fewest_fetches = FALLEN * waits.usual_jobs * observed_seconds / context.every
             if backlog.fetched < fewest_fetches and observed_seconds >= FEW * longest_run:
                 return "throughput has fallen"
-            if _slow_jobs(context, backlog):
+            if _slow_jobs(context, backlog.counted_since):
                 return "jobs take longer than usual"
 
     # The workers seem fine. A batch that is draining gets more time than a backlog that grows.
@@ -231,7 +252,7 @@ def _with_cause(
         if cause.id != BACKLOG:
             return replace(cause, severity=Severity.SERIOUS)
         # Doctor's explanation is better, unless the history shows that jobs became slower.
-        if not _slow_jobs(context, backlog):
+        if not _slow_jobs(context, backlog.counted_since):
             return replace(finding, why=cause.why, do=cause.do)
     return finding
 
@@ -271,10 +292,10 @@ def _slowdown(name: str, runs: Runs, duration: float) -> str:
     return f"{jobs} take {lasting_precisely(duration)} instead of {usual}"
 
 
-def _slow_jobs(context: QueueContext, backlog: Backlog) -> list[str]:
+def _slow_jobs(context: QueueContext, since: float) -> list[str]:
     slow = []
     for name, runs in context.record.names.items():
-        if runs.last_run >= backlog.counted_since and (duration := runs.slow_duration):
+        if runs.last_run >= since and (duration := runs.slow_duration):
             slow.append(_slowdown(name, runs, duration))
     return slow
 
@@ -289,7 +310,7 @@ def _backlog(context: QueueContext, backlog: Backlog) -> Diagnosis:
     what = "jobs are waiting too long"
     do = "run more workers, or move bulk jobs to their own queue"
     why = possible(("more jobs are being added than usual", "fewer workers are running"))
-    if slow := _slow_jobs(context, backlog):
+    if slow := _slow_jobs(context, backlog.counted_since):
         what = "jobs are taking longer than usual, and a backlog has built up"
         evidence = sentences(evidence, *slow)
         why = SLOW_CAUSES

@@ -98,6 +98,8 @@ class Waits(Struct, omit_defaults=True):
     backlog: Backlog | None = None
     peaks: dict[int, float] = {}
     """The longest wait in a backlog that ended without being an incident, by day."""
+    last_incident: float = 0
+    """The last round in which a backlog was part of an incident."""
 
     @property
     def usual_peak(self) -> float:
