@@ -117,6 +117,16 @@ def start_server(
             process.kill()
 
 
+def wait_until_written(server: Server | Link) -> None:
+    """Return once the append-only file has every acknowledged write, so that a kill loses none.
+
+    With `everysec`, a server holds writes in memory for up to 2 seconds while an fsync runs.
+    """
+    wait_until(
+        lambda: b"aof_buffer_length:0\r" in server.call("INFO", "persistence"), "the last write"
+    )
+
+
 def leave_free(server: Server, free: int) -> None:
     """Set maxmemory so that this many bytes are free."""
     limit = counted_memory(server.info("memory")) + free

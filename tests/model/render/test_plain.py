@@ -23,7 +23,7 @@ from tests.support import shells
 from tests.support.contents import value_of
 from tests.support.running import sturdis
 from tests.support.scrapes import assert_new_exporter_is_never_refused
-from tests.support.servers import LOOPBACK, answers, wait_until
+from tests.support.servers import LOOPBACK, answers, wait_until, wait_until_written
 
 PASSWORDS = {
     "REDISCLI_AUTH": "s3cret \"$(id)' \\n #\nuser x on nopass",
@@ -251,9 +251,10 @@ def lasting_contents(link):
 def harmed_by_cuts(container, seed, count):
     """Cut a file of BullMQ at seeded places; return those after which a restart changes data."""
     parts, whole = container.folder / "appendonlydir", container.folder / "whole"
-    with container.running():
+    with container.running(), container.link() as link:
         node = [tiers.program("node"), "--input-type=module", "-e", LOAD, str(container.port)]
         subprocess.run(node, cwd=ROOT / "examples/bullmq", check=True, timeout=120)
+        wait_until_written(link)
     parts.rename(whole)
     (increment,) = whole.glob("*.incr.aof")
     harmed = []
@@ -271,6 +272,7 @@ def harmed_by_cuts(container, seed, count):
                     link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
                     link.call("EVAL", LATER, 2, "bull:mails:wait", "bull:mails:active")
                 states.append(lasting_contents(link))
+                wait_until_written(link)
         if not states[0] == states[1] == states[2]:
             harmed.append(cut)
         elif sturdis("doctor", "--data", str(container.folder)).returncode:
@@ -301,6 +303,7 @@ def test_only_a_torn_file_is_loaded_twice_and_damage_is_left_alone(server, shell
             wait_until(lambda: b"aof_rewrite_in_progress:0" in link.call("INFO"), "the rewrite")
             for _ in range(9):
                 link.call("EVAL", LATER, 2, "a", "b")
+            wait_until_written(link)
         return capfd.readouterr().out.count("DB loaded from append only file")
 
     assert (loads(), loads()) == (0, 1)
