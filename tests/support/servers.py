@@ -13,6 +13,7 @@ from typing import Any, Self
 
 from sturdis.access.local import binaries, ports
 from sturdis.access.redis.client import Link
+from sturdis.errors import SturdisError
 from sturdis.model.address import Address
 from sturdis.model.replies import Command, Reply, counted_memory
 
@@ -20,6 +21,7 @@ LOOPBACK = "127.0.0.1"
 POLL_SECONDS = 0.01
 LONGEST_POLL_SECONDS = 0.2
 LONGEST_REST_SECONDS = 1.0
+FROZEN_SECONDS = 5.0
 
 PATIENCE = 300.0
 """Seconds after which what is waited for is taken to hang: the machine may be busy."""
@@ -57,6 +59,7 @@ class Server:
 
     port: int
     process: subprocess.Popen[bytes]
+    has_append_only_file: bool = False
 
     def call(self, *words: str | bytes | int) -> Reply:
         """Send one command and give its reply."""
@@ -77,8 +80,20 @@ class Server:
 
     def kill(self) -> None:
         """End it as `kill -9` does, and return when it is gone."""
+        self.finish_writing()
         self.process.kill()
         self.process.wait()
+
+    def finish_writing(self) -> None:
+        """Keep the speed of the disk from deciding which writes survive a kill."""
+        if not self.has_append_only_file or self.process.poll() is not None:
+            return
+        # The test may have frozen the server, or be shutting it down.
+        with (
+            contextlib.suppress(SturdisError),
+            Link(Address(LOOPBACK, self.port), reply_seconds=FROZEN_SECONDS) as link,
+        ):
+            wait_until_written(link)
 
 
 @contextlib.contextmanager
@@ -112,19 +127,27 @@ def start_server(
     ):
         try:
             wait_until(lambda: answers(port, process, ready), f"{ready} on port {port}")
-            yield Server(port, process)
+            started = Server(port, process, "--appendonly yes" in " ".join(settings))
+            yield started
+            started.finish_writing()
         finally:
             process.kill()
 
 
-def wait_until_written(server: Server | Link) -> None:
+def wait_until_written(link: Link) -> None:
     """Return once the append-only file has every acknowledged write, so that a kill loses none.
 
     With `everysec`, a server holds writes in memory for up to 2 seconds while an fsync runs.
+    Nothing is waited for if the server refuses INFO, or cannot write.
     """
-    wait_until(
-        lambda: b"aof_buffer_length:0\r" in server.call("INFO", "persistence"), "the last write"
-    )
+
+    def has_pending_writes() -> bool:
+        info = link.call("INFO", "persistence")
+        if not isinstance(info, bytes) or b"aof_last_write_status:err" in info:
+            return False
+        return b"aof_current_size" in info and b"aof_buffer_length:0\r" not in info
+
+    wait_until(lambda: not has_pending_writes(), "the last write")
 
 
 def leave_free(server: Server, free: int) -> None:
