@@ -175,12 +175,12 @@ def any_failure(
     )
 
 
-def failure_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
+def failure_advice(queue: QueueSamples, commands: Commands) -> str:
     """Return how to see a queue's failed jobs, and to run them again."""
-    retry = capitalized(retry_advice(queue, commands, *filters))
+    retry = capitalized(retry_advice(queue, commands))
     if not queue.failed_jobs:
         return f"look for the errors in the workers' logs\n{retry}"
-    find = queue_task(commands, "find", queue.queue, "--state", "failed", *filters)
+    find = queue_task(commands, "find", queue.queue, "--state", "failed")
     return steps(f"list the failed jobs with their errors, and fix the cause:\n  {find}", retry)
 
 

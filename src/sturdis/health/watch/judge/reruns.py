@@ -41,9 +41,11 @@ def retry_step(
     purpose: str, queue: Queue, commands: Commands, affected: Iterable[AffectedJobs]
 ) -> str:
     """Return a step that retries the failed jobs; empty if they cannot be told from others."""
-    known = [jobs for jobs in affected if jobs.signatures]
-    retries = [queue_task(commands, "retry", queue, *filters) for filters in _selections(known)]
-    if any(jobs.has_usual_error for jobs in known):
+    identified = [jobs for jobs in affected if jobs.signatures]
+    retries = [
+        queue_task(commands, "retry", queue, *filters) for filters in _selections(identified)
+    ]
+    if any(jobs.has_usual_error for jobs in identified):
         purpose = ONLY_IF_UNINTENDED
     return step(purpose, *retries) if retries else ""
 
@@ -55,8 +57,8 @@ def promote_step(
 
     Their error may be unknown, since these jobs will get another attempt anyway.
     """
-    known = [jobs for jobs in affected if jobs.signatures]
-    selections = _selections(known or affected)
+    identified = [jobs for jobs in affected if jobs.signatures]
+    selections = _selections(identified or affected)
     return step(
         purpose, *(queue_task(commands, "promote", queue, *filters) for filters in selections)
     )

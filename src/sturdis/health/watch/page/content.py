@@ -97,8 +97,8 @@ class _Page:
         self._max_items = CHARTED if choice else None
         span = SPANS.get(choice.span) if choice else None
         if span is None:
-            known = history.memory(WEEK, now) if history else []
-            span = DAY if known and known[0][0] < now - 2 * HOUR else HOUR
+            memory_samples = history.memory(WEEK, now) if history else []
+            span = DAY if memory_samples and memory_samples[0][0] < now - 2 * HOUR else HOUR
         self._axis = Axis(now, span, view.every or EVERY)
         self._events: list[Notice] = []
         self._resolutions: deque[Notice] = deque(maxlen=CHARTED)
@@ -181,18 +181,18 @@ class _Page:
             yield section("backup", "Backup", findings.archive(view.archive, self._axis.now))
 
     def _problems(self) -> Iterator[str]:
-        shown = [problem for problem in self._health.problems if self._shows(problem)]
+        visible = [problem for problem in self._health.problems if self._shows(problem)]
         if self._queue:
-            return findings.cards(shown, self._health.note, self._max_items, is_open=True)
-        return findings.problems(shown, self._health.note, self._max_items)
+            return findings.cards(visible, self._health.note, self._max_items, is_open=True)
+        return findings.problems(visible, self._health.note, self._max_items)
 
     def _minor_findings(self) -> Iterator[str]:
         for name, title, group in (
             ("warnings", "Configuration warnings", self._health.warnings),
             ("unusual", "Unusual since the last digest", self._view.unusual),
         ):
-            shown = filter(self._shows, group)
-            rows = findings.cards(shown, self._health.note, self._max_items, scope=name)
+            visible = filter(self._shows, group)
+            rows = findings.cards(visible, self._health.note, self._max_items, scope=name)
             yield section(name, title, findings.folded(name, list(rows)))
         reasons = (f'<p class="dim">{text(reason)}</p>' for reason in self._view.unseen)
         yield section("unchecked", "Could not be checked", reasons)
@@ -217,8 +217,10 @@ class _Page:
         names = {*self._view.queues, *self._health.by_queue}
         if not self._view.queues and self._history:  # Redis is unreachable: show what led to it
             names |= self._history.last_queues()
-        wanted = self._choice.find.casefold() if self._choice else ""
-        return sorted((name for name in names if wanted in name.casefold()), key=self._sort_key)
+        search_text = self._choice.find.casefold() if self._choice else ""
+        return sorted(
+            (name for name in names if search_text in name.casefold()), key=self._sort_key
+        )
 
     def _sort_key(self, name: str) -> tuple[int, int, float, str]:
         """Sort queues by their worst finding, then the busiest first."""

@@ -75,11 +75,11 @@ def totals(view: View) -> Iterator[str]:
     has_all_queues = view.coverage is None or view.coverage.is_complete
     yield "<dl>"
     for column in TOTALS:
-        known = [value for row in rows if (value := row[column].value) is not None]
-        total = markup.number(sum(known))
-        if not (rows and has_all_queues and len(known) == len(rows)):
+        counts = [value for row in rows if (value := row[column].value) is not None]
+        total = markup.number(sum(counts))
+        if not (rows and has_all_queues and len(counts) == len(rows)):
             # A partial sum is only a lower bound, and a lower bound of 0 says nothing.
-            total = f"≥{total}" if any(known) else UNKNOWN
+            total = f"≥{total}" if any(counts) else UNKNOWN
         yield f"<div><dt>{column}</dt><dd>{total}</dd></div>"
     memory = UNKNOWN
     if view.memory:
