@@ -1,6 +1,7 @@
 """When failures are an incident, and when that is over."""
 
 import random
+from itertools import cycle
 
 import pytest
 from msgspec.structs import replace
@@ -254,6 +255,35 @@ def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, 
         story.restart()
     assert share < max(0.2, 7 * usual)
     assert story.tally.record.names["mail"].usual_share < 2.5 * usual + 0.01
+
+
+@pytest.mark.parametrize(("failures", "is_incident"), [(15, False), (45, True)])
+def test_a_high_usual_rate_needs_more_failures_to_rule_out_chance(failures, is_incident):
+    story = Story()
+    usual = cycle(["failed", "completed", "completed"])
+    assert story.steadily(30, 30, usual.__next__) == []
+    raised = cycle(["failed", "failed", "failed", "completed"])
+    assert bool(story.steadily(failures * 4 // 3, 1, raised.__next__)) is is_incident
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("usual", [0.2, 0.3])
+def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, seed):
+    chance, story = random.Random(seed), Story(every=HOUR)  # noqa: S311  no secret
+
+    def run_an_hour(bug_share):
+        for _job in range(40):
+            story.now += HOUR / 40
+            if chance.random() < bug_share:
+                story.run(end="failed", error="a bug")
+            else:
+                story.run(end="failed" if chance.random() < usual else "completed")
+        story.restart()
+        return story.round(after=0)
+
+    assert not any(run_an_hour(0) for _hour in range(48))
+    assert any(run_an_hour(0.005 * 40 ** (hour / 72)) for hour in range(73))
 
 
 @pytest.mark.parametrize("end", ["failed", "delayed"])

@@ -41,10 +41,24 @@ LIMITS = {
     "some": Limit(share=0.03, jobs=200, occasions=1, mass=200),
     "new": Limit(share=0.1, jobs=12, occasions=5, mass=50),
 }
-"""The windows by name. `new` counts only the errors that the baseline does not have."""
+"""The windows by name. `new` counts only the failures whose error is new."""
+
+HIGH_USUAL_SHARE = 0.15
+NEW_ERROR_SECONDS = 4 * DAY
+"""Where 15% of the jobs usually fail, an error stays new for 4 days after it first occurred.
+
+A gradual rise hardly shows in the total there, and its error joins the baseline while it is rare.
+Elsewhere the total shows the rise, and this rule would only add false alerts.
+"""
 
 USUAL_FACTOR = 3
 """A share of failures is unusual from this many times that of the baseline."""
+
+INCIDENT_ODDS = 10_000
+"""The outcomes of a window must be this much likelier at its own share than at the usual one.
+
+Where a third of the jobs usually fail, chance alone reaches the limits above every few days.
+"""
 
 WINDOW_SECONDS = 6 * HOUR
 """The age at which a window closes whatever its share."""
@@ -147,6 +161,8 @@ class Runs(Struct, omit_defaults=True):
     usual_failures: float = 0
     errors: dict[str, bool] = {}
     """For the signature of each error: whether it is in the baseline."""
+    first_seen: dict[str, float] = {}
+    """When each of these errors first occurred, if the baseline was reliable by then."""
     windows: dict[str, Window] = {}
     pending: Window | None = None
     """The outcomes that join the baseline once every window has closed."""
@@ -194,6 +210,11 @@ class Runs(Struct, omit_defaults=True):
         return self.long_term_share.limit(share) if self.long_term_share else share
 
     @property
+    def knows_usual_errors(self) -> bool:
+        """Whether there is a baseline, and `errors` has had room for all its errors."""
+        return self.usual_runs >= MIN_RUNS and len(self.errors) < MAX_ERRORS
+
+    @property
     def usual_duration(self) -> float:
         """The average run time, without a gradual slowdown."""
         if self.long_term_duration:
@@ -222,11 +243,10 @@ class Runs(Struct, omit_defaults=True):
         # A known error counts only if it alone clearly exceeds all the failures that are usual.
         expected = self.usual_share * finished
         most_by_chance = 1.5 * expected + 3 * sqrt(expected)
-        knows_all_errors = len(self.errors) < MAX_ERRORS
         return tuple(
             error
             for error, jobs in main
-            if jobs > most_by_chance or (knows_all_errors and error not in self.errors)
+            if jobs > most_by_chance or (self.knows_usual_errors and error not in self.errors)
         )
 
     @property
@@ -264,9 +284,8 @@ class Runs(Struct, omit_defaults=True):
 
     def _add_to_windows(self, at: float, error: str, *, is_occasion: bool) -> Window | None:
         """Count a failure outside an incident. Return the first window that reaches its limit."""
-        is_usual_error = len(self.errors) >= MAX_ERRORS or self.errors.setdefault(error, False)
-        # Without a baseline, every error would be new.
-        is_new_error = not is_usual_error and self.usual_runs >= MIN_RUNS
+        self._note_error(at, error)
+        is_new_error = self._is_new_error(at, error)
         self.pending = self.pending or Window(at)
         self.pending.failed += 1
 
@@ -278,9 +297,33 @@ class Runs(Struct, omit_defaults=True):
             if is_occasion:
                 window.occasions += 1
             has_lasted = window.failed >= limit.jobs and window.occasions >= limit.occasions
-            if has_lasted or window.failed >= limit.mass:
+            is_full = has_lasted or window.failed >= limit.mass
+            if is_full and (name == "new" or not self._may_be_chance(window)):
                 return window
         return None
+
+    def _may_be_chance(self, window: Window) -> bool:
+        if self.usual_runs < MIN_RUNS:
+            return False
+        share = window.failed / (window.failed + window.completed)
+        log_odds = window.failed * log(share / self.usual_share)
+        if window.completed:
+            log_odds += window.completed * log((1 - share) / (1 - self.usual_share))
+        return log_odds < log(INCIDENT_ODDS)
+
+    def _note_error(self, at: float, error: str) -> None:
+        if error not in self.errors and len(self.errors) < MAX_ERRORS:
+            self.errors[error] = False
+            if self.long_term_share:
+                self.first_seen[error] = at
+
+    def _is_new_error(self, at: float, error: str) -> bool:
+        if not self.knows_usual_errors:
+            return False
+        if not self.errors[error]:
+            return True
+        began_lately = error in self.first_seen and at - self.first_seen[error] < NEW_ERROR_SECONDS
+        return began_lately and self.usual_share >= HIGH_USUAL_SHARE
 
     def _is_streak_unlikely(self, at: float, fewest_failures: int) -> bool:
         # It must be clearly longer than any streak that turned out to be harmless.
@@ -395,6 +438,9 @@ class Runs(Struct, omit_defaults=True):
         self.windows = {}
         self.pending = None
         self.errors = {error: True for error, is_usual in self.errors.items() if is_usual}
+        self.first_seen = {
+            error: at for error, at in self.first_seen.items() if error in self.errors
+        }
 
     def learn(self, window: Window) -> None:
         """Add the outcomes of a window to the baseline, with the errors that are pending."""
@@ -415,6 +461,7 @@ class Runs(Struct, omit_defaults=True):
         """End an incident, and take its share of failures for the usual one from now on."""
         self.excuse()
         self.long_term_share = None
+        self.first_seen = {}
         self.errors |= dict.fromkeys(
             islice(failing.errors, max(0, MAX_ERRORS - len(self.errors))), True
         )
