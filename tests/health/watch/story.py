@@ -44,6 +44,7 @@ class Story:
         self.waiting, self.delayed, self.added, self.failed = [], 0, 0, 0
         self.worker_age, self.tracked, self.told, self.unusual = HOUR, {}, [], {}
         self.errors, self.limited_seconds = {}, 0
+        self.history = History()
 
     def event(self, kind, job, **fields):
         fields = {name.encode(): text.encode() for name, text in {"event": kind, **fields}.items()}
@@ -114,7 +115,7 @@ class Story:
         )
         clients = [] if "workers.none" in of_doctor else [worker]
         standstill = Standstill(limited=self.limited_seconds or None)
-        queues = [QueueSamples(sample, sample, standstill=standstill, history=History())]
+        queues = [QueueSamples(sample, sample, standstill=standstill, history=self.history)]
         findings = [
             Diagnosis(
                 name,

@@ -7,7 +7,9 @@ import pytest
 
 from sturdis.access.bullmq.reader import Job
 from sturdis.cli.shared.durations import unix_time
+from sturdis.health.doctor import history
 from sturdis.health.watch.judge.reruns import ONLY_IF_UNINTENDED
+from sturdis.model.bullmq.signature import signature_id
 from sturdis.queues.find import Search
 from tests.health.watch.story import MINUTE, START, Story
 from tests.support.running import commands_in
@@ -79,3 +81,24 @@ def test_a_surge_of_an_everyday_error_gets_a_warning_with_its_retry(error, has_w
     alert, end = story.told
     for advice in (alert.finding.do, end.retry):
         assert (ONLY_IF_UNINTENDED[1:] in advice) is has_warning
+
+
+@pytest.mark.parametrize("healthy_rounds", [0, 40])
+@pytest.mark.parametrize("error", ["declined", "a bug"])
+def test_after_missed_events_only_a_new_error_is_retried_without_a_warning(error, healthy_rounds):
+    random, story = Random(1), Story()  # noqa: S311  no secret
+    story.steadily(
+        healthy_rounds, 10, lambda: "failed" if random.random() < 0.1 else "completed", "declined"
+    )
+    sampled = history.Job("1", finished=1, error=error, signature=signature_id(error))
+    story.history = history.History(failed=[sampled])
+    for _round in range(2):
+        story.failed += 500
+        story.tally.miss_events(story.now)
+        story.round("jobs.failing")
+    story.steadily(20)
+    alert, end = story.told
+    has_baseline = healthy_rounds > 0
+    for advice in (alert.finding.do, end.retry):
+        assert ("queues retry" in advice) is has_baseline
+        assert (ONLY_IF_UNINTENDED[1:] in advice) is (has_baseline and error == "declined")

@@ -315,8 +315,14 @@ def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagn
         errors = [signature_id(STALLED)]
     else:
         errors = [failure.signature for failure in outcomes.failures_of(context.queue)]
+    total = context.record.total
     most_frequent = multimode(errors)[:1]
-    return with_reruns(finding, context, [_since_first_alert(context, finding, *most_frequent)])
+    has_usual_error = any(map(total.errors.get, most_frequent))
+    # A sample alone cannot tell a bug from jobs that are meant to fail.
+    if finding.id == "jobs.failing" and not (has_usual_error or total.knows_usual_errors):
+        most_frequent = []
+    affected = _since_first_alert(context, finding, *most_frequent)
+    return with_reruns(finding, context, [replace(affected, has_usual_error=has_usual_error)])
 
 
 def _trusted_finding(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
