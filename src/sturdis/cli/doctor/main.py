@@ -241,14 +241,8 @@ class DoctorOptions:
     copies: Path | None = None
     logs: tuple[str, ...] = ()
 
-    def refuse_both(self, *, html: bool = False, target: str | None = None) -> None:
-        """Refuse options that do not go together.
-
-        Raises:
-            UsageError: `usage`.
-        """
-        if self.logs:
-            doctor_logs.refuse_file_as_target(target)
+    def _tasks(self, *, html: bool) -> list[str]:
+        """Return the names of the options that were passed."""
         given = {
             "--node-is-off": self.node_is_off is not None,
             "--node-returned": self.node_returned is not None,
@@ -261,7 +255,17 @@ class DoctorOptions:
             "--logs": bool(self.logs),
             "--html": html and self.data is None,
         }
-        named = [option for option, is_given in given.items() if is_given]
+        return [option for option, is_given in given.items() if is_given]
+
+    def refuse_both(self, *, html: bool = False, target: str | None = None) -> None:
+        """Refuse options that do not go together.
+
+        Raises:
+            UsageError: `usage`.
+        """
+        if self.logs:
+            doctor_logs.refuse_file_as_target(target)
+        named = self._tasks(html=html)
         if len(named) > 1:
             raise UsageError(
                 "usage",
@@ -276,12 +280,11 @@ class DoctorOptions:
         Raises:
             UsageError: `usage`.
         """
-        tasks = (self.node_is_off, self.node_returned, self.promote, self.copies, self.data)
-        if html or self.switches or self.heal or self.frees or any(tasks):
+        if named := [option for option in self._tasks(html=html) if option != "--logs"]:
             raise UsageError(
                 "usage",
-                "--queue cannot be combined with an option that covers the whole server",
-                why="--queue only limits the report that is printed",
+                f"--queue cannot be combined with {named[0]}",
+                why=f"{named[0]} covers the whole server, and --queue only limits the report",
                 do="remove --queue",
             )
 
