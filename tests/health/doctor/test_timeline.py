@@ -186,3 +186,11 @@ def test_queue_option_limits_the_report_and_the_exit_code(tmp_path):
     assert [queue["waiting"] for queue in json.loads(stuck.stdout)["queues"]] == [500]
     assert "mails" not in idle.stdout
     assert 'Did you mean \\"mails\\"' in typo.stdout
+    assert "--queue cannot be combined with --free-memory" in changing.stdout
+
+
+def test_reading_waiting_jobs_causes_no_wrongtype_errors(tmp_path):
+    with start_server(tmp_path, *SETTINGS) as server:
+        subprocess.run(command(server, "fill"), check=True)
+        assert "mails" in sturdis("doctor", url_of(server), "--now").stdout
+        assert "errorstat_WRONGTYPE" not in server.info("errorstats")

@@ -179,11 +179,15 @@ class Census:
         commands = [
             (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
             for queue, key in keys
+            # Reading a queue's own keys as jobs would raise the server's count of errors.
+            if key.suffix not in RESERVED
         ]
+        hashes = iter(ask(self._link, commands))
         owned: dict[Queue, list[_Owned]] = defaultdict(list)
         others = []
-        for (queue, key), fields in zip(keys, ask(self._link, commands), strict=True):
-            if isinstance(fields, tuple) and fields[0] and key.suffix not in RESERVED:
+        for queue, key in keys:
+            fields = None if key.suffix in RESERVED else next(hashes)
+            if isinstance(fields, tuple) and fields[0]:
                 owned[queue].append(
                     _Owned(*key, is_job=True, parent=fields[1], is_finished=bool(fields[2]))
                 )
