@@ -62,9 +62,9 @@ from functools import partial
 from sturdis.__main__ import FEW_COLLECTIONS, gc, main
 gc.set_threshold(FEW_COLLECTIONS)
 from sturdis.cli import watch
-from sturdis.health.doctor import observe_server
+from sturdis.health.doctor.observe import server
 watch.SHORTEST_SECONDS = 0
-observe_server.watch_server = partial(observe_server.watch_server, seconds=0)
+server.watch_server = partial(server.watch_server, seconds=0)
 main()
 """
 """The command without the 2 s between the samples of a round, and with any `--every`."""
