@@ -115,7 +115,6 @@ def test_redis_6_aof_is_refused_until_converted(tmp_path):
         wait_until(lambda: (data / "appendonly.aof").read_bytes()[:5] == b"REDIS", "a rewrite")
         for key in ("before", "lost", "after"):
             old.call("SET", key, "1")
-        wait_until(lambda: b"after" in (data / "appendonly.aof").read_bytes(), "the last write")
     content = (data / "appendonly.aof").read_bytes()
     (data / "appendonly.aof").write_bytes(damaged.broken(content, content.index(b"$4\r\nlost")))
     with pytest.raises(DataError) as refusal:
