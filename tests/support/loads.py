@@ -9,7 +9,7 @@ import pytest
 
 from sturdis.access.redis.client import Link
 from sturdis.drill import ledger
-from sturdis.drill.events import Event, InDoubt, Rejected
+from sturdis.drill.events import Event, InDoubt, JobState, Rejected
 from sturdis.drill.ledger import Account
 from sturdis.drill.load import log, survey
 from sturdis.drill.load import process as load_process
@@ -68,7 +68,13 @@ def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
 def drain(address: Address) -> None:
     """Return when no job of the load is still to be done."""
     with Link(address) as link:
-        wait_until(lambda: survey.pending(link, "bull", QUEUES) == 0, "the queues are empty")
+        try:
+            wait_until(lambda: survey.pending(link, "bull", QUEUES) == 0, "the queues are empty")
+        except AssertionError as error:
+            jobs = survey.take(address, "bull", QUEUES).jobs
+            left = [job for job in jobs if job.state is not JobState.COMPLETED]
+            error.add_note(f"{len(left)} jobs are not completed. The first are: {left[:10]}")
+            raise
 
 
 def account(address: Address, folder: Path) -> Account:
