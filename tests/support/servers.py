@@ -12,9 +12,10 @@ from pathlib import Path
 from typing import Any, Self
 
 from sturdis.access.local import binaries, ports
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import Link, info
 from sturdis.errors import SturdisError
 from sturdis.model.address import Address
+from sturdis.model.facts import Unseen
 from sturdis.model.replies import Command, Reply, counted_memory
 
 LOOPBACK = "127.0.0.1"
@@ -142,10 +143,10 @@ def wait_until_written(link: Link) -> None:
     """
 
     def has_pending_writes() -> bool:
-        info = link.call("INFO", "persistence")
-        if not isinstance(info, bytes) or b"aof_last_write_status:err" in info:
+        fields = info(link, "persistence")
+        if isinstance(fields, Unseen) or fields.get("aof_last_write_status") == "err":
             return False
-        return b"aof_current_size" in info and b"aof_buffer_length:0\r" not in info
+        return fields.get("aof_buffer_length", "0") != "0"
 
     wait_until(lambda: not has_pending_writes(), "the last write")
 
