@@ -229,6 +229,22 @@ class FailureOnPurpose(Exception):  # noqa: N818  not an error of the drill
     """Raised by the processor of a retried job, so that BullMQ tries it again."""
 
 
+class UniqueTokenWorker(Worker):  # type: ignore[misc]  # BullMQ has no types
+    """A worker that locks every run of a job with its own token, as BullMQ for Node does.
+
+    In BullMQ 3.4.4, concurrent fetches share a token. A run that has lost its lock can then fail
+    the next run of the same job, which says nothing about the server that a drill tests:
+    docs/workers.md#python-workers.
+    """
+
+    _fetches = 0
+
+    async def getNextJob(self, _shared_token: str) -> Job | None:  # noqa: N802  BullMQ's name
+        """Fetch and lock the next job."""
+        self._fetches += 1
+        return await super().getNextJob(f"{self.id}:{self._fetches}")
+
+
 class Workers:
     """The workers of a plan, on all of its queues. They start on construction.
 
@@ -250,7 +266,7 @@ class Workers:
             "maxStalledCount": plan.most_stalls,
         }
         self._workers = [
-            Worker(
+            UniqueTokenWorker(
                 queue,
                 self._process,
                 {**options, "connection": connect_bullmq(plan.address, plan.sentinels)},
