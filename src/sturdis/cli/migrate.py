@@ -402,8 +402,9 @@ def _warnings(moved: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]
         yield screen.problem(
             "warning",
             "",
-            f"clients are still connected to {name} through another address: "
-            + listed(moved.astray, 5),
+            f"clients are still connected to {name}: {listed(moved.astray, 5)}",
+            fix="check that they use the redirected Service, then restart them. They may use "
+            "another address, or their node may be slow to apply changes to Services",
         )
     if is_forgetful:
         yield screen.problem(

@@ -32,7 +32,7 @@ READY_SECONDS = 60.0
 QUIET_SECONDS = 1.5
 """Seconds without clients after which none is expected back. BullMQ reconnects after one."""
 
-CUT_SECONDS = 8.0
+CUT_SECONDS = 30.0
 """Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
 
 LEARN_SECONDS = 1.2
@@ -273,15 +273,28 @@ class ClusterPlace(Place):
             self._service = self._cluster.patch(self._old_pod.service, change)
 
     def see_off(self, server: MovingServer) -> Sequence[str]:
-        """Disconnect clients still routed to `server` until none returns; list any that persist."""
+        """Make sure that the Service points away from `server`, and disconnect its clients."""
+        server.renew_pause()
         self._service, _keeper = self._old_pod.look()  # others may have changed it meanwhile
         self._route(self._routes[self.new if server is self.old else self.old])
-        begun = last = time.monotonic()
-        while (now := time.monotonic()) - last < QUIET_SECONDS:
-            if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
-                if now - begun > CUT_SECONDS:  # They must reach it by another route.
-                    return [client.address for client in clients]
-                server.cut_clients()
-                last = now
-            clock.sleep(POLL_SECONDS)
-        return ()
+        return disconnect_until_gone(server)
+
+
+def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
+    """Disconnect clients until none returns, and return the addresses of any that still do.
+
+    Clients return until their node has applied the change of the Service. Their writes stay paused
+    until then, because BullMQ does not resend a flow that was rejected with READONLY.
+    """
+    begun = last_cut = time.monotonic()
+    while True:
+        server.renew_pause()
+        now = time.monotonic()
+        if clients := preflight.clients(server.list_clients(), CLIENT_NAME):
+            if now - begun > CUT_SECONDS:
+                return [client.address for client in clients]
+            server.cut_clients()
+            last_cut = time.monotonic()
+        elif now - last_cut >= QUIET_SECONDS:
+            return ()
+        clock.sleep(POLL_SECONDS)

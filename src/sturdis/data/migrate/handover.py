@@ -35,7 +35,7 @@ GRACE_SECONDS = 0.5
 """Default time for clients to read their last replies before they are disconnected."""
 
 HOLD_SECONDS = 10.0
-"""Longest pause of writes. It ends by itself if this program is killed."""
+"""Timeout of the write pause, so that it ends by itself if this program is killed."""
 
 SILENT_SECONDS = 60.0
 """Timeout without progress, as long as no client is paused.
@@ -391,6 +391,7 @@ class Handover:
     def _release(self, side: Side) -> None:
         """Send clients to a server; those of the other one must connect again."""
         server, other = self._both(side)
+        other.renew_pause()  # Redirecting the clients can be slow.
         self._clients.send_to(server)
         if side is Side.SOURCE:
             server.move_back()

@@ -93,6 +93,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self._access_before: Mapping[str, str] = {}
         self._modules: Mapping[str, int] | None = None
         self._inventory: Inventory | None = None
+        self._pause_milliseconds = 0
         self.sentinels: SentinelGroup | None = None
         """The sentinels that monitor it; only set for the new server."""
 
@@ -349,14 +350,21 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         pipelined, so they run first afterwards; docs/decisions/migrate.md#cut.
         """
         kill = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        write = ("CLIENT", "PAUSE", int(seconds * 1000), "WRITE")
+        self._pause_milliseconds = int(seconds * 1000)
+        write = ("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
         replies = self.link.call_all([("CLIENT", "PAUSE", int(grace * 1000), "ALL"), write, kill])
         for reply in replies:
             if isinstance(reply, ErrorReply):
                 raise self._refused("CLIENT PAUSE or KILL", reply.text)
 
+    def renew_pause(self) -> None:
+        """Restart the timeout of the write pause, if this run has paused the server."""
+        if self._pause_milliseconds:
+            self.link.call("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
+
     def resume(self) -> None:
         """End a pause, if there is one."""
+        self._pause_milliseconds = 0
         self.link.call("CLIENT", "UNPAUSE")
 
     def cut_clients(self) -> None:
