@@ -11,7 +11,7 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import ask
 from sturdis.data.archive import losses
 from sturdis.data.archive.exports import live, retention, storage
-from sturdis.data.archive.exports.ledger.partial import is_stub
+from sturdis.data.archive.exports.ledger.partial import childless_parents, is_stub
 from sturdis.data.archive.exports.live import Paired
 from sturdis.data.archive.exports.records import Listing, Loss, QueueState, Record, event_order
 from sturdis.data.archive.losses import MARKS, Marks
@@ -98,8 +98,9 @@ class _Check:
     def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
         self.name = now.name
         self._live = now
+        self._is_eviction = loss.kind == "eviction"
         # The id of an evicted job stays in its list, and gets events although the job is gone.
-        self._since = "" if loss.kind == "eviction" else exported.before.last_event
+        self._since = "" if self._is_eviction else exported.before.last_event
         with server.select(now.name) as (link, queue):
             self._link = link
             self._queue = queue
@@ -142,6 +143,9 @@ class _Check:
             due_times = stuck.due_times(link, queue, schedulers)
             unfinished += self._next_jobs(schedulers, due_times)
             self.lacks_one |= None in due_times or bool(self._missing_jobs(unfinished))
+            if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
+                parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
+                self.lacks_one |= bool(childless_parents(link, queue, parents))
             self._had_finished |= bool(finished)
             self._is_any_back |= bool(unfinished)
             if not self._is_any_back:

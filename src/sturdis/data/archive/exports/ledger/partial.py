@@ -4,6 +4,8 @@ An eviction deletes single keys, and a drain can leave ids in the wait list. Wor
 remains. Every function raises `RefusedError` if a read is refused.
 """
 
+from collections.abc import Sequence
+
 from sturdis.access.bullmq.export_format import SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import stuck
 from sturdis.access.redis.client import Link, ask
@@ -63,18 +65,26 @@ def see_childless_parents(table: JobTable, entry: QueueEntry, link: Link, queue:
     """Mark the waiting parents whose set of children is gone as orphaned; return how many."""
     condition = f"state = 'waiting-children' AND is_parent AND presence = 'present' AND {_IS_SAVED}"
     rows = table.select(entry, "serial, id", condition).fetchall()
+    childless = childless_parents(link, queue, [job for _serial, job in rows])
+    for serial, job in rows:
+        if job in childless:
+            table.update(entry, "presence = 'unplaced'", "serial = ?", serial)
+    return len(childless)
+
+
+def childless_parents(link: Link, queue: Queue, parents: Sequence[bytes]) -> set[bytes]:
+    """Return the parents that wait for children although their set of children is gone."""
     commands: list[Command] = []
-    for _serial, job in rows:
+    for job in parents:
         # In this order, since the last child empties the set and releases the parent at once.
         commands.append(("EXISTS", queue.key(job + b":dependencies")))
         commands.append(("ZSCORE", queue.key("waiting-children"), job))
     replies = iter(ask(link, commands))
-    childless = 0
-    for (serial, _job), has_children, score in zip(rows, replies, replies, strict=True):
-        if has_children == 0 and score is not None:
-            table.update(entry, "presence = 'unplaced'", "serial = ?", serial)
-            childless += 1
-    return childless
+    return {
+        job
+        for job, has_children, score in zip(parents, replies, replies, strict=True)
+        if has_children == 0 and score is not None
+    }
 
 
 def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
