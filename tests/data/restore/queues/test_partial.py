@@ -4,18 +4,21 @@ import json
 import random
 import subprocess
 from collections import Counter
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from sturdis.access.bullmq import rules
 from sturdis.access.bullmq.export_format import JobLine
+from sturdis.access.reach.server import at_address
 from sturdis.data.archive import evictions
+from sturdis.data.archive.exports import taking
+from sturdis.data.archive.exports.changes import Baseline
 from sturdis.data.archive.interface import Loss
 from sturdis.model.bullmq.queues import Queue
 from tests import tiers
 from tests.support import SUPPORT
-from tests.support.backup_sites import Journal, Stream
+from tests.support.backup_sites import HOUR_MS, Exports, Journal, Stream
 from tests.support.running import sturdis
 from tests.support.servers import wait_until
 
@@ -100,6 +103,33 @@ def test_every_job_runs_once_after_an_eviction(site, seed):
         assert run["results"] == [f"part-{number}-0", f"part-{number}-1"], evicted
     assert has_next_job(site, "kept"), evicted
     assert has_next_job(site, "removed"), evicted
+
+
+@pytest.mark.slow
+@pytest.mark.tier("node")
+@pytest.mark.parametrize("site", [Exports], indirect=True)
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize(
+    ("queue", "pattern"),
+    [("parts", "part-?-?"), ("reports", "report-?"), ("reports", "report-?:dependencies")],
+)
+def test_an_export_finds_the_evicted_jobs_of_an_idle_queue(site, queue, pattern, seed):
+    app(site, "add")
+    keys = sorted(site.server.call("KEYS", f"bull:{queue}:{pattern}"))
+    chance = random.Random(seed)  # noqa: S311  a seed
+    evicted = chance.sample(keys, chance.randint(1, len(keys)))
+    server = at_address(site.url)
+    with closing(Baseline(HOUR_MS)) as baseline:
+        first = taking.take(server, site.store, HOUR_MS, baseline=baseline)
+        evict(site, evicted)
+        second = taking.take(server, site.store, HOUR_MS, baseline=baseline, previous=first)
+    assert second.full_ms == first.time_ms, "the second export reads only changes"
+    assert [(loss.kind, loss.jobs) for loss in second.losses] == [("eviction", len(evicted))]
+    restore(site)
+    site.restart(site.save())
+    tags = Counter(run["tag"] for run in app(site, "work") if run["tag"] != "tick")
+    assert tags == dict.fromkeys(ALL_JOBS, 1), evicted
+    assert not site.status()["open_losses"]
 
 
 @pytest.mark.slow

@@ -70,6 +70,8 @@ class Baseline:
         self.queues: Mapping[Queue, Sighting] = {}
         self.published: Mapping[Queue, Collection[bytes]] = {}
         """The jobs that Bull has published events of since, for each queue that was followed."""
+        self.has_evictions = False
+        """Whether the server has evicted keys since, which changes no queue's events or counts."""
         self._run_ids: Sequence[str] = ()
         self._full_ms, self._full_at = 0, 0.0
 

@@ -87,6 +87,7 @@ def take(
                 paired = _pair(store, previous, server, masters, counters.run_ids, adopt=adopt)
                 began = _begin(store, listing, previous, base, journal)
                 known = _with_returns(store, listing, previous, paired, checkpoint)
+            base.has_evictions = bool(previous and counters.evictions_since(previous.counters))
             full_ms = base.begin(began, counters.run_ids)
             sightings, commands = _export(link, server.name, path, base, checkpoint)
             states = {sighting.state.name: sighting.state for sighting in sightings.values()}
@@ -275,6 +276,7 @@ def _find_changes(masters: Masters, baseline: Baseline) -> Changes:
         queue: replace(sighting, state=replace(sighting.state, before=sighting.state.progress))
         for queue, sighting in with_events.items()
         if sighting.pulse.is_idle_until(pulses[queue])
+        and not baseline.has_evictions
         and not baseline.published.get(queue)
         and sighting.state.master == masters.name_of(queue)
     }

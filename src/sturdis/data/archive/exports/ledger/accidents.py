@@ -103,6 +103,9 @@ def until_export(
             evidence.see_export(table, lines if changed else (), changed)
             return conclude(table, later, server, into, followed)
 
+    # An evicted key can stop a parent or a scheduler without changing any event or count.
+    if later.counters.evictions_since(base.counters):
+        return compare(())
     try:
         return compare([state.name for state in base.queues if is_unchanged(state, later)])
     except NotUnchangedError:
