@@ -27,3 +27,12 @@ jobs:
       - run: make lint
       - run: make site
       - run: make test
+
+  # This job has not run on GitHub yet, and the tests have never run on a Mac.
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
+      - run: make test
