@@ -1,4 +1,4 @@
-# Builds, tests, signs and publishes what a tag names; docs/releasing.md says what it needs once.
+# Builds, tests, signs and publishes a tag. docs/releasing.md describes the setup and reruns.
 name: release
 on:
   push:
@@ -7,6 +7,10 @@ on:
 permissions:
   contents: read
 
+# Two runs for the same tag could both find a version unpublished.
+concurrency:
+  group: release-${{ github.ref }}
+
 jobs:
   build:
     runs-on: ubuntu-24.04
@@ -14,6 +18,9 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
       - name: The tag is the version of the code
         run: test "$GITHUB_REF_NAME" = "v$(PYTHONPATH=src python3 -c 'import sturdis; print(sturdis.__version__)')"
+      - name: The changelog has a section for the release notes
+        run: |
+          grep --fixed-strings --line-regexp "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server python3-venv
       - run: sudo systemctl stop redis-server # examples of the manual listen on its port
       - run: make lint
@@ -22,8 +29,7 @@ jobs:
         run: |
           SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
           export SOURCE_DATE_EPOCH
-          mkdir dist
-          .venv/bin/python -c 'from flit_core import buildapi as b; b.build_wheel("dist"); b.build_sdist("dist")'
+          .venv/bin/python scripts/build_release.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_REF_NAME"
           scripts/sbom > dist/sbom.json
       - name: The wheel installs, and answers
         run: |
@@ -31,7 +37,7 @@ jobs:
           /tmp/installed/bin/pip install --quiet dist/*.whl
           cd /tmp && /tmp/installed/bin/sturdis up --ephemeral -- /tmp/installed/bin/sturdis verify
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
-        with: { name: dist, path: dist, if-no-files-found: error }
+        with: { name: dist, path: dist, if-no-files-found: error, overwrite: true }
 
   build-npm:
     needs: build
@@ -48,21 +54,21 @@ jobs:
           npm install --offline "$GITHUB_WORKSPACE"/dist/npm/vendor/sturdis{,-linux-x64}-"$version".tgz
           ./node_modules/.bin/sturdis up --ephemeral -- ./node_modules/.bin/sturdis verify
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
-        with: { name: npm, path: dist/npm, if-no-files-found: error }
+        with: { name: npm, path: dist/npm, if-no-files-found: error, overwrite: true }
 
-  # npm knows this job as a trusted publisher. The launcher comes last, so that its dependencies exist.
+  # npm knows this job as a trusted publisher. That needs npm 11, and the permission to publish directly.
   npm:
     needs: build-npm
     runs-on: ubuntu-24.04
     environment: release
-    permissions: { id-token: write }
+    permissions: { contents: read, id-token: write }
     steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with: { persist-credentials: false }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: npm, path: npm }
-      - run: |
-          for package in ./npm/sturdis-[a-z]*.tgz "./npm/sturdis-${GITHUB_REF_NAME#v}.tgz"; do
-            npx --yes npm@11 publish --provenance --access public "$package"
-          done
+      - run: npx --yes --package npm@11 -- python3 scripts/publish.py npm npm/*.tgz
+        env: { NPM_CONFIG_PROVENANCE: "true" }
 
   # PyPI knows this job by the workflow and the environment, so there is no password. It signs, too.
   pypi:
@@ -74,6 +80,8 @@ jobs:
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: dist, path: dist }
       - run: rm dist/sbom.json
+      # PyPI accepts an identical file again, and rejects a different one.
+      # Do not set skip-existing, which would hide that rejection.
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   image:
@@ -83,7 +91,7 @@ jobs:
     permissions: { attestations: write, contents: read, id-token: write, packages: write }
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - name: Build for both processors, try it, and push it
+      - name: Build for both processors, try it, and push it without a tag
         id: push
         env: { TOKEN: "${{ github.token }}" }
         run: |
@@ -95,9 +103,11 @@ jobs:
             docker run --rm --platform "$platform" --read-only --cap-drop all try --version
           done
           docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
-          docker buildx build --platform linux/amd64,linux/arm64 --push --sbom true --provenance mode=max \
+          docker buildx build --platform linux/amd64,linux/arm64 --sbom true --provenance mode=max \
             --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" \
-            --metadata-file pushed.json --tag "$image:${GITHUB_REF_NAME#v}" .
+            --label "org.opencontainers.image.revision=$GITHUB_SHA" \
+            --output "type=image,name=$image,push-by-digest=true,name-canonical=true,push=true" \
+            --metadata-file pushed.json .
           echo "image=$image" >> "$GITHUB_OUTPUT"
           echo "digest=$(jq --raw-output '."containerimage.digest"' pushed.json)" >> "$GITHUB_OUTPUT"
       - uses: actions/attest-build-provenance@a2bbfa25375fe432b6a289bc6b6cd05ecd0c4c32 # v4.1.0
@@ -105,6 +115,11 @@ jobs:
           subject-name: ${{ steps.push.outputs.image }}
           subject-digest: ${{ steps.push.outputs.digest }}
           push-to-registry: true
+      - name: Tag the image last, so that a tagged image always has its attestation
+        env:
+          IMAGE: ${{ steps.push.outputs.image }}
+          DIGEST: ${{ steps.push.outputs.digest }}
+        run: python3 scripts/publish.py image "$IMAGE" "${GITHUB_REF_NAME#v}" "$DIGEST" "$GITHUB_SHA"
 
   notes:
     needs: [pypi, npm, image]
@@ -121,4 +136,4 @@ jobs:
         run: |
           awk -v wanted="${GITHUB_REF_NAME#v}" '/^## / { on = $2 == wanted; next } on' CHANGELOG.md > notes.md
           test -s notes.md
-          gh release create "$GITHUB_REF_NAME" dist/* npm/vendor/* --notes-file notes.md
+          python3 scripts/publish.py github "$GITHUB_REF_NAME" notes.md dist/* npm/vendor/*
