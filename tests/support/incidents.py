@@ -1,5 +1,8 @@
 """The incidents that the tests cause, and the finding that each must produce."""
 
+from tests.support.servers import Server, wait_until
+from tests.support.worker_connections import worker_connections
+
 INCIDENTS = {
     "other-prefix": ("workers.none", "another prefix"),
     "other-database": ("workers.none", "another database"),
@@ -41,3 +44,26 @@ TYPED_FIRST = {"manual-limit", "same-id", "long-lock", "expiring", "deduplicated
 
 CHOICES = {"flows.stuck", "schedulers.dead"}
 """Diagnoses whose commands are alternatives; the first is typed."""
+
+BACKLOGS = ("rate-limited", "few-workers", "capped-backlog")
+"""Queues that start with 100 jobs, and get more than their workers can process."""
+
+MISDIRECTED_WORKERS = ("other-database", "key-prefix", "old-worker")
+"""Queues whose worker has the expected name, but blocks on a key that gets no jobs."""
+
+
+def wait_for_incidents(server: Server, suffix: str = "") -> None:
+    """Wait for the incidents that are still developing when incidents.mjs prints "ready".
+
+    `suffix` is the one that the script appends to each queue's name.
+    """
+
+    def is_blocked(queue: str) -> bool:
+        return any("b" in client["flags"] for client in worker_connections(server, queue + suffix))
+
+    def has_doubled(queue: str) -> bool:
+        return server.call("LLEN", f"bull:{queue}{suffix}:wait") >= 200
+
+    wait_until(lambda: all(map(has_doubled, BACKLOGS)), "growing backlogs")
+    wait_until(lambda: all(map(is_blocked, MISDIRECTED_WORKERS)), "blocked workers")
+    wait_until(lambda: not server.call("EXISTS", f"bull:unchecked{suffix}:1:lock"), "a lost lock")

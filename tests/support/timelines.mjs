@@ -29,6 +29,15 @@ const scenes = {
     await sleep(400);
     crash();
   },
+  async 'disconnect-at-start'() { // what the server sees of crash-at-start, without Node's startup time
+    for (;;) {
+      const worker = work(() => {}, { autorun: false });
+      await worker.waitUntilReady();
+      await sleep(400);
+      await worker.close(true);
+      await sleep(400);
+    }
+  },
   async 'one-job'() { // it leaves as soon as it is done, as a worker that is started on demand does
     const worker = work(() => sleep(300));
     worker.once('active', () => worker.close());

@@ -392,7 +392,7 @@ def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
     key, data, store = Key(tmp_path / "key"), tmp_path / "data", str(tmp_path / "store")
     options = ("--data", str(data), "--archive", store)
     safe = Key(tmp_path / "safe").public
-    with running(*options, *key.option, "--recipient", safe):
+    with running(*options, *key.option, "--recipient", safe) as up:
         wait_until(lambda: sturdis("archive", "status").returncode == 0, "it is archived")
         succeeds("archive", "snapshot")
         for command in (
@@ -405,7 +405,8 @@ def test_up_shares_its_key_and_restores_a_lost_folder(tmp_path):
             succeeds("cli", *command.split())
         succeeds("cli", "set", "greeting", "hello")
         advice = re.compile(rf"sturdis restore [^\\]* --key-file {key.path} --recipient {safe}")
-        wait_until(lambda: advice.search(sturdis("doctor", "--json").stdout), "doctor has advice")
+        up.next_event("archive-shrunk")
+        assert advice.search(sturdis("doctor", "--json").stdout)
         assert error_code(sturdis("archive", "list", store)) == "archive.key"
     data.rename(tmp_path / "lost")
     with running(*options, STURDIS_KEY=key.secret, STURDIS_RECIPIENTS=safe):

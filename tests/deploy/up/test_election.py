@@ -172,6 +172,11 @@ def test_foreign_files_do_not_win_by_a_later_term(data, tmp_path):
         assert again.call("ZCARD", f"bull:{jobs.QUEUE}:failed") == "2"
 
 
+def is_rewriting(deployed, member):
+    persistence = deployed.info("persistence", member)
+    return "1" in (persistence["aof_rewrite_scheduled"], persistence["aof_rewrite_in_progress"])
+
+
 @pytest.mark.slow
 def test_reports_missing_files_of_stopped_and_running_members(data):
     shutil.rmtree(data / "server-1/appendonlydir")
@@ -183,7 +188,10 @@ def test_reports_missing_files_of_stopped_and_running_members(data):
         shutil.rmtree(data / "server-3/appendonlydir")
         advised = shlex.split(advised_commands(doctor(data)["member.unsaved"]["do"])[0])
         assert sturdis(*advised[1:]).returncode == 0
-        wait_until(lambda: "member.unsaved" not in doctor(data), "the files are written again")
+        port = json.loads((data / "sentinel.json").read_text())["servers"][2]
+        member = again.with_password(Address(LOOPBACK, port))
+        wait_until(lambda: not is_rewriting(again, member), "the files are written again")
+        assert "member.unsaved" not in doctor(data)
 
 
 @pytest.mark.slow

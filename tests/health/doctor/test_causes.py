@@ -8,12 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from sturdis.health.doctor.diagnosis import Diagnosis
-from sturdis.model.bullmq.queues import Queue
-from sturdis.model.replies import parts, text
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import SETTINGS, advised_commands, examined, ids, told, type_commands
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
+from tests.support.worker_connections import wait_for_disconnects, worker_connections
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 
@@ -55,30 +54,31 @@ def server(tmp_path) -> Iterator[Server]:
         yield started
 
 
-def readers(server: Server, queue: str) -> list[dict[str, str]]:
-    clients = (parts(line, " ") for line in text(server.call("CLIENT", "LIST")).splitlines())
-    return [one for one in clients if one["name"] in Queue("bull", queue).worker_names]
-
-
 def about_workers(server: Server) -> dict[str, Diagnosis]:
     return {one.queue: one for one in examined(server).found if one.id.startswith("workers.")}
 
 
 @pytest.mark.slow
 def test_detects_timeouts_shorter_than_the_blocking_read(app, server):
+    def has_abandoned_read() -> bool:
+        return any(int(client["qbuf"]) for client in worker_connections(server, "command"))
+
     app.do("timeouts", server)
-    wait_until(lambda: any(int(one["age"]) > 5 for one in readers(server, "command")), "timeouts")
-    for _attempt in range(3):  # on a busy machine a reconnect may take longer than doctor waits
-        if len(found := about_workers(server)) == 2:
-            break
-    assert {one.id for one in found.values()} == {"workers.timeout"}
-    assert "socketTimeout" in found["socket"].do
-    assert "commandTimeout" in found["command"].do
+    wait_for_disconnects(server, "socket", 2)
+    wait_until(has_abandoned_read, "a command that is queued after a blocking read")
+    findings = about_workers(server)
+    assert {queue: finding.id for queue, finding in findings.items()} == {
+        "socket": "workers.timeout",
+        "command": "workers.timeout",
+    }
+    assert "socketTimeout" in findings["socket"].do
+    assert "commandTimeout" in findings["command"].do
     app.do("longer-timeouts", server)
     app.await_all_jobs("socket")
     app.await_all_jobs("command")
     server.call("CLIENT", "KILL", "TYPE", "normal")  # a read that was abandoned outlives its worker
-    wait_until(lambda: readers(server, "socket") and readers(server, "command"), "the workers")
+    wait_until(lambda: worker_connections(server, "socket"), "the first worker")
+    wait_until(lambda: worker_connections(server, "command"), "the second worker")
     assert about_workers(server) == {}
 
 
@@ -89,7 +89,10 @@ def test_detects_connections_dropped_by_a_proxy(app, server):
     app.await_all_jobs("proxied")
     app.do("forget")
     app.do("add", server)
-    wait_until(lambda: all(int(one["idle"]) > 12 for one in readers(server, "proxied")), "silence")
+    wait_until(
+        lambda: all(int(client["idle"]) > 12 for client in worker_connections(server, "proxied")),
+        "silence",
+    )
     found = about_workers(server)["proxied"]
     assert "Possible causes:\n- a NAT" in found.why
     assert "socketTimeout" in found.do

@@ -19,7 +19,7 @@ from sturdis.model.replies import texts
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.examining import SETTINGS, advised_commands, examined, type_commands
-from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST
+from tests.support.incidents import CHOICES, INCIDENTS, TYPED_FIRST, wait_for_incidents
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
@@ -78,11 +78,8 @@ def scene(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Scene]:
             try:
                 assert process.stdout is not None
                 assert process.stdout.readline() == "ready\n"
-                for _attempt in range(4):  # on a busy machine the producers may pause
-                    found = examined(server)
-                    if all(is_diagnosed(found, queue) for queue in INCIDENTS):
-                        break
-                yield Scene(process, found, stopped_work(server))
+                wait_for_incidents(server)
+                yield Scene(process, examined(server), stopped_work(server))
             finally:
                 process.kill()
 

@@ -16,6 +16,7 @@ from tests.support.examining import SETTINGS, examined, ids, told
 from tests.support.faults import url_of
 from tests.support.running import sturdis
 from tests.support.servers import start_server, wait_until
+from tests.support.worker_connections import wait_for_disconnects
 
 pytestmark = [pytest.mark.tier(part) for part in ("node", "older-bullmq", "embedded")]
 pytestmark.append(pytest.mark.slow)
@@ -60,22 +61,37 @@ def with_log(server, path):
     return result
 
 
-def examined_until(server, holds, what):
-    """Run doctor again until its result fits: on a busy machine, a sample can miss a restart."""
-    results = []
-    wait_until(lambda: results.append(examined(server)) or holds(results[-1]), what, seconds=120)
-    return results[-1]
+@contextmanager
+def crashing_in_jobs(server, log):
+    with restarted_forever(server, "crash-in-job", log):
+        wait_until(lambda: log.read_text().count("Node.js v") >= 4, "four crashes")
+        wait_until(lambda: server.call("LLEN", "bull:mails:active") >= 4, "four unfinished jobs")
+        yield
 
 
-@pytest.mark.parametrize("scene", ["crash-in-job", "crash-at-start"])
-def test_crash_loop_is_not_answered_with_start_the_workers(tmp_path, scene):
+@contextmanager
+def crashing_at_start(server, log):
+    """Log real crashes, then let one worker after another connect and disconnect.
+
+    These workers take no job, so the server only shows them while they are connected. They share
+    a process, because starting Node on a busy machine can take longer than a run of doctor.
+    """
+    with log.open("ab") as file:
+        for _crash in range(4):
+            subprocess.run(command(server, "crash-at-start"), stderr=file, check=False)
+    with application(server, "disconnect-at-start"):
+        wait_for_disconnects(server, "mails", 2)
+        yield
+
+
+@pytest.mark.parametrize("crash_loop", [crashing_in_jobs, crashing_at_start])
+def test_crash_loop_is_not_answered_with_start_the_workers(tmp_path, crash_loop):
     log = tmp_path / "worker.log"
     log.touch()
     with start_server(tmp_path / "data", *SETTINGS) as server:
         subprocess.run(command(server, "fill"), check=True)
-        with restarted_forever(server, scene, log):
-            wait_until(lambda: log.read_text().count("Node.js v") >= 4, "four crashes")
-            result = examined_until(server, lambda result: "workers.crashing" in ids(result), scene)
+        with crash_loop(server, log):
+            result = examined(server)
             logged = with_log(server, log)
     assert ids(result) == {"workers.crashing"}
     assert "start the workers" not in told(result, "workers.crashing").do
@@ -128,7 +144,7 @@ def test_first_line_mentions_lost_schedulers_although_other_jobs_run(tmp_path):
 def test_steady_completions_rule_out_a_blocked_event_loop(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server, application(server, "unknown-backoff"):
         wait_until(lambda: server.call("ZCARD", "bull:mails:failed") >= 2, "stalled jobs")
-        result = examined_until(server, lambda result: "backoff" in screen_of(result), "the cause")
+        result = examined(server)
     stalling = told(result, "jobs.stalling")
     assert "Likely cause: the worker does not define the jobs' backoff" in stalling.why
     assert "blocks the event loop" not in stalling.why
@@ -137,7 +153,8 @@ def test_steady_completions_rule_out_a_blocked_event_loop(tmp_path):
 
 def test_a_blocked_event_loop_stays_among_the_causes(tmp_path):
     with start_server(tmp_path, *SETTINGS) as server, application(server, "blocked-loop"):
-        result = examined_until(server, lambda result: "jobs.stalling" in ids(result), "stalls")
+        wait_until(lambda: server.call("ZCARD", "bull:mails:failed") >= 1, "a stalled job")
+        result = examined(server)
     assert "event loop" in told(result, "jobs.stalling").in_brief().why
     assert "not blocked" not in screen_of(result)
 

@@ -6,6 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from sturdis.access.redis.client import Link
+from sturdis.access.redis.sentinels import fields
 from sturdis.model.address import Address
 from sturdis.model.replies import number, parts
 from tests.support.running import sturdis
@@ -52,6 +54,30 @@ def test_healthy_deployment_passes_at_any_member_address(deployed):
     assert findings(deployed, "doctor", sentinel) == {}
 
 
+def is_flagged_down(deployed: Deployment, sentinel: Address, replica: Address) -> bool:
+    with Link(deployed.with_password(sentinel)) as link:
+        entries = link.call("SENTINEL", "REPLICAS", deployed.sentinels.master_name)
+    flags = {int(entry["port"]): entry["flags"] for entry in map(fields, entries)}
+    return "s_down" in flags.get(replica.port, "")
+
+
+# This precedes the tests that freeze a sentinel, which then flags nothing for 30s (TILT mode).
+@pytest.mark.slow
+def test_reports_replica_that_is_down(deployed):
+    slave = parts(deployed.info("replication")["slave0"])
+    replica = Address(slave["ip"], int(slave["port"]))
+    sentinels = deployed.sentinels.addresses
+    with frozen(deployed, replica):
+        wait_until(
+            lambda: all(is_flagged_down(deployed, sentinel, replica) for sentinel in sentinels),
+            "sentinels miss the replica",
+        )
+        check = findings(deployed, "verify", deployed.up.url)["sentinel.replicas"]
+        finding = findings(deployed, "doctor", deployed.up.url)["sentinel.replicas"]
+    assert check["verdict"] == "warn"
+    assert str(replica) in finding["seen"]
+
+
 @pytest.mark.slow
 def test_reports_disconnected_sentinel(deployed):
     lost = deployed.sentinels.addresses[0]
@@ -65,26 +91,12 @@ def test_reports_disconnected_sentinel(deployed):
 @pytest.mark.slow
 def test_isolated_sentinels_fail(deployed):
     first, second, last = deployed.sentinels.addresses
+    ckquorum = ("SENTINEL", "CKQUORUM", deployed.sentinels.master_name)
     with frozen(deployed, first), frozen(deployed, second):
-        at = str(last)
         wait_until(
-            lambda: findings(deployed, "verify", at)["sentinel.quorum"]["verdict"] == "fail",
+            lambda: "NOQUORUM" in deployed.call(*ckquorum, at=deployed.with_password(last)),
             "the last sentinel misses the others",
         )
+        at = str(last)
+        assert findings(deployed, "verify", at)["sentinel.quorum"]["verdict"] == "fail"
         assert "0 of 3" in findings(deployed, "doctor", at)["sentinel.quorum"]["seen"]
-
-
-@pytest.mark.slow
-def test_reports_replica_that_is_down(deployed):
-    slave = parts(deployed.info("replication")["slave0"])
-    replica = Address(slave["ip"], int(slave["port"]))
-    with frozen(deployed, replica):
-        wait_until(
-            lambda: (
-                findings(deployed, "verify", deployed.up.url)["sentinel.replicas"]["verdict"]
-                == "warn"
-            ),
-            "sentinels miss the replica",
-        )
-        found = findings(deployed, "doctor", deployed.up.url)["sentinel.replicas"]
-        assert str(replica) in found["seen"]
