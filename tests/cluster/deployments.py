@@ -14,10 +14,20 @@ from sturdis.model.render import metadata, objects
 from sturdis.model.spec import Spec, load
 from tests.cluster.clusters import Cluster
 from tests.support.running import sturdis
+from tests.support.servers import wait_until
 
 IMAGE = "redis:8.0.2"
 POD = "redis-0"
 SECRET = "redis-auth"
+
+SENTINEL_VIEW = """
+export REDISCLI_AUTH="$STURDIS_PASSWORD"
+for subcommand in master replicas sentinels; do
+  timeout 2 redis-cli --user sturdis -p 26379 sentinel "$subcommand" "$1"
+done
+"""
+"""Prints what a pod's sentinel knows about the master named $1, with names and values on
+alternating lines."""
 
 
 @dataclass(frozen=True)
@@ -68,10 +78,37 @@ class Deployed:
         where = ("--context", context or self.cluster.context, "--spec", str(spec or self.file))
         return sturdis(verb, *where, *words, timeout=300, **options)
 
-    def is_well(self) -> bool:
-        """Whether `verify` passes, but for a shared node: our pools have only two nodes each."""
+    def wait_for_sentinels(self) -> None:
+        """Wait until all pods are ready, and their sentinels see the same complete deployment."""
+        pods = [f"redis-{number}" for number in range(3)]
+        self.cluster.wait_ready(self.namespace, *pods, timeout="300s")
+
+        def sentinels_agree() -> bool:
+            masters = {self._settled_master(pod) for pod in pods}
+            return len(masters) == 1 and None not in masters
+
+        wait_until(sentinels_agree, "the sentinels to see all members", every=1)
+
+    def _settled_master(self, pod: str) -> str | None:
+        """Return the master's IP address, or None if the pod's sentinel misses any member."""
+        in_pod = ("-n", self.namespace, "exec", pod, "-c", "redis", "--")
+        script = ("sh", "-c", SENTINEL_VIEW, "sh", f"{self.namespace}.redis")
+        view = self.cluster.try_kubectl(*in_pod, *script).stdout
+
+        def values(field: str) -> list[str]:
+            return re.findall(rf"(?m)^{field}\n(.*)", view)
+
+        all_are_up = values("flags") == ["master", "slave", "slave", "sentinel", "sentinel"]
+        replicas_follow = values("master-link-status") == ["ok", "ok"]
+        can_be_promoted = "0" not in values("slave-priority")
+        return values("ip")[0] if all_are_up and replicas_follow and can_be_promoted else None
+
+    def assert_passes_verify(self) -> None:
+        """Run `verify` once. Pods may share a node, because our pools have only two nodes each."""
         nodes = {self.get("pod", f"redis-{number}")["spec"].get("nodeName") for number in range(3)}
-        return self.verify().not_passed == ({"cluster.placement": "warn"} if len(nodes) < 3 else {})
+        expected = {"cluster.placement": "warn"} if len(nodes) < 3 else {}
+        not_passed = self.verify().not_passed
+        assert not_passed == expected, not_passed
 
     def verify(self, *words: str, **how: Any) -> "Verified":
         """Look at it."""

@@ -97,7 +97,8 @@ def test_all_volumes_grow_while_the_pods_keep_running(deployed):
 def test_the_address_follows_the_master_and_no_job_is_lost(deployed, tell):
     client = PlainClient(deployed.cluster, deployed.namespace)
     client.start(SECRET)
-    wait_until(deployed.is_well, "all is well", seconds=60)
+    deployed.wait_for_sentinels()
+    deployed.assert_passes_verify()
 
     def delete(pod, _witness):
         deployed.kubectl("delete", "pod", pod)

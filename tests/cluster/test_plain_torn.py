@@ -97,8 +97,15 @@ def test_an_exporter_that_does_not_start_stops_no_job(cluster, namespace, tmp_pa
     client = PlainClient(cluster, namespace)
     client.start()
     client.wait_flowing(time.time())
-    wait_until(lambda: "pod.image" in doctor(deployed).ids, "the image to be reported", every=1)
-    assert "cluster.service" not in doctor(deployed).ids
+
+    def has_failed_pull():
+        reasons = "jsonpath={.status.containerStatuses[*].state.waiting.reason}"
+        return "ImagePull" in deployed.kubectl("get", "pod", POD, "-o", reasons)
+
+    wait_until(has_failed_pull, "ErrImagePull or ImagePullBackOff", every=1)
+    finding_ids = doctor(deployed).ids
+    assert "pod.image" in finding_ids
+    assert "cluster.service" not in finding_ids
 
     needs_ready = json.dumps({"spec": {"publishNotReadyAddresses": False}})
     applying.kubectl("patch", "service", "redis", "--patch", needs_ready)

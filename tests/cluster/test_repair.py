@@ -73,7 +73,8 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, lo
         redis.deployed.kubectl("exec", NAME, "-c", "redis", "--", "sh", "-c", DAMAGE)
         redis.deployed.kubectl("delete", "pod", NAME)
         wait_until(lambda: logged in refusal(redis), "the start is refused", seconds=90)
-        wait_until(lambda: "sturdis repair" in doctor(redis.deployed).told, "doctor's advice")
+        wait_until(lambda: has_exited(redis), "the exit to appear in the pod's status")
+        assert "sturdis repair" in doctor(redis.deployed).told
         for block in blocks():
             typed(block, tmp_path, redis)
         cluster.wait_ready(redis.deployed.namespace, NAME)
@@ -81,6 +82,16 @@ def test_documented_repair_of_a_claim_works(cluster, tmp_path, tell, profile, lo
     lost = {f"key:{number}" for number in range(1, KEYS + 1)} - left
     tell(f"repair of a claim: {len(left)} of {KEYS} keys are there, {len(lost)} were hit")
     assert lost == {f"key:{HIT}"}
+
+
+def has_exited(redis: Faulty) -> bool:
+    """Return whether the kubelet has reported an exit of the server's container."""
+    statuses = redis.deployed.get("pod", NAME)["status"].get("containerStatuses", ())
+    return any(
+        "terminated" in status["state"] or "terminated" in status["lastState"]
+        for status in statuses
+        if status["name"] == "redis"
+    )
 
 
 def refusal(redis: Faulty) -> str:

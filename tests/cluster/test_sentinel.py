@@ -5,8 +5,10 @@ import secrets
 
 import pytest
 
+from sturdis.model.render.pod_scripts import STARTING
 from tests.cluster.applying import Applying
 from tests.cluster.deployments import Deployed
+from tests.cluster.diagnosed import doctor
 from tests.cluster.sentinel_load import PODS, Replicated, under_load
 from tests.support.servers import wait_until
 
@@ -21,8 +23,8 @@ def deployed(cluster, namespace, tmp_path):
 
 @pytest.mark.sentinels
 def test_losing_pods_or_a_volume_loses_no_job(deployed, tmp_path, tell):
-    # On a busy machine a sentinel is silent for a moment.
-    wait_until(deployed.is_well, "all is well", seconds=60)
+    deployed.wait_for_sentinels()
+    deployed.assert_passes_verify()
 
     def lose_all_pods_and_the_masters_volume() -> None:
         redis.lose_volume(redis.master())
@@ -54,7 +56,8 @@ def test_all_members_get_new_passwords_before_a_restart(deployed):
         deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
     where = ("statefulset/redis", "--for=jsonpath={.status.availableReplicas}=3")
     deployed.kubectl("wait", *where, "--timeout=300s")
-    wait_until(deployed.is_well, "all is well", seconds=120)
+    deployed.wait_for_sentinels()
+    deployed.assert_passes_verify()
 
 
 CUT = """
@@ -82,6 +85,12 @@ REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis config set appendonly n
 for file in /data/appendonlydir/*.rdb /data/appendonlydir/*.aof; do echo garbage > "$file"; done
 """
 
+HAS_READ_ITS_FILES = f"""
+test -s {STARTING} ||
+  REDISCLI_AUTH=$STURDIS_PASSWORD redis-cli --user sturdis info persistence | grep -q ^loading:0
+"""
+"""Succeeds once the start script is waiting for a master, or the server has loaded its data."""
+
 
 @pytest.mark.sentinels
 @pytest.mark.thorough
@@ -95,15 +104,15 @@ def test_promotes_advised_pod_without_an_intact_majority(deployed, tmp_path, tel
     redis.lose_volume(wiped)
     deployed.kubectl("delete", "pod", *PODS, "--grace-period=1")
 
-    def advice():
-        ran = deployed.sturdis("doctor", "--json")
-        found = {one["id"]: one for one in json.loads(ran.stdout).get("findings", ())}
-        undecided = found.get("member.undecided", {"seen": ""})
-        is_seen = all(state in undecided["seen"] for state in ("damaged", "empty", "whole"))
-        return is_seen and undecided["do"]
+    def has_read_its_files(pod):
+        in_pod = ("-n", deployed.namespace, "exec", pod, "-c", "redis", "--")
+        return deployed.cluster.try_kubectl(*in_pod, "sh", "-c", HAS_READ_ITS_FILES).returncode == 0
 
-    wait_until(advice, "doctor to show what each pod holds", seconds=180)
-    assert f"--promote {whole}" in advice()
+    wait_until(lambda: all(map(has_read_its_files, PODS)), "the new pods to start", every=1)
+    undecided = doctor(deployed).find("member.undecided")
+    for state in ("damaged", "empty", "whole"):
+        assert state in undecided["seen"]
+    assert f"--promote {whole}" in undecided["do"]
     deployed.sturdis("doctor", "--promote", whole)
     deployed.cluster.wait_ready(deployed.namespace, *PODS, timeout="300s")
     assert redis.master() == whole
