@@ -9,12 +9,12 @@ import subprocess
 
 import pytest
 
-from sturdis.text.pasteable import commands_last
 from tests import tiers
 from tests.support import SUPPORT
 from tests.support.debug import debug_log
 from tests.support.examining import SETTINGS
-from tests.support.running import sturdis
+from tests.support.incidents import wait_for_incidents
+from tests.support.running import commands_in, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import hook
 
@@ -64,31 +64,40 @@ def url(tmp_path_factory):
         with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as process:
             try:
                 assert process.stdout.readline() == "ready\n"
+                wait_for_incidents(server, COMMAND)
                 assert server.call("EVAL", MARK, 0, COMMAND, PRIVATE) is None
                 yield f"redis://{LOOPBACK}:{server.port}"
             finally:
                 process.kill()
 
 
+def printed_advice(output):
+    """Return the lines from each "Fix:" to the end of its paragraph, and all other commands."""
+    fixes = re.findall(r"(?m)^ *Fix:.*(?:\n.+)*", output)
+    return "\n".join((*fixes, *commands_in(output)))
+
+
 def exposed(advice):
     """Return the lines of advice that have the marker's command outside of quotes."""
     quoted = r"""(?<!\w)(?:'[^']*'|"(?:[^"\\]|\\.)*")"""
-    return [
-        line for line in commands_last(advice).split("\n") if "touch" in re.sub(quoted, "", line)
-    ]
+    return [line for line in advice.split("\n") if "touch" in re.sub(quoted, "", line)]
+
+
+def assert_marker_is_no_command(output):
+    advice = printed_advice(output)
+    assert "touch" in advice
+    assert exposed(advice) == []
+    assert not re.findall(r"(?m)^\s*(?:touch|npm x).*", output)
 
 
 @pytest.mark.slow
 def test_no_marker_is_a_command_in_the_advice_of_doctor(url):
-    ids, quoting = set(), set()
-
-    def has_seen_all():  # on a busy machine, doctor runs out of time for some queues
-        for finding in json.loads(sturdis("doctor", url, "--json").stdout)["findings"]:
-            assert exposed(finding["do"]) == []
-            (quoting if "PRIVATE" in finding["seen"] else ids).add(finding["id"])
-        return len(ids | quoting) > 20 and {"flows.stuck", "jobs.failing"} <= quoting
-
-    wait_until(has_seen_all, "the findings", seconds=SECONDS)
+    output = sturdis("doctor", url, "--verbose").stdout
+    findings = re.findall(r"(?m)^ *(?:critical|serious|minor)\[(\S+)\](.*(?:\n.+)*)", output)
+    assert len({finding_id for finding_id, _text in findings}) > 20
+    quoting = {finding_id for finding_id, text in findings if "PRIVATE" in text}
+    assert {"flows.stuck", "jobs.failing"} <= quoting
+    assert_marker_is_no_command(output)
 
 
 @pytest.mark.slow
@@ -108,12 +117,9 @@ def test_no_marker_starts_a_line(url, words):
 
 @pytest.mark.slow
 def test_the_page_of_doctor_has_no_private_text(url, home):
-    def has_flow():
-        sturdis("doctor", url, "--html", "page.html")
-        return "flows.stuck" in (home / "page.html").read_text()
-
-    wait_until(has_flow, "the stuck flow", seconds=SECONDS)
+    sturdis("doctor", url, "--html", "page.html")
     page = (home / "page.html").read_text()
+    assert "flows.stuck" in page
     assert "PRIVATE" not in page
     assert not re.findall(r"<(?:code|pre)[^>]*>(?:touch|npm x)", page)
 
@@ -137,6 +143,7 @@ def test_watch_neither_sends_nor_stores_private_text(url, home):
     stored = [path.read_text("latin-1") for path in (home / "state").iterdir()]
     assert not [text for text in (*printed, *receiver.bodies, *stored) if "PRIVATE" in text]
     assert [line for notice in notices for line in exposed(notice["do"])] == []
+    assert_marker_is_no_command("\n".join(printed))
 
 
 @pytest.mark.slow

@@ -15,7 +15,6 @@ from sturdis.access.local import binaries
 from sturdis.access.redis.client import Link
 from sturdis.data.archive.losses import short_id
 from sturdis.model.address import Address
-from sturdis.text.pasteable import commands_last
 from tests.support import archives
 from tests.support.clusters import clustered, owner
 from tests.support.running import sturdis
@@ -143,25 +142,23 @@ def type_in(target, command):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ARCHIVED)
 def test_the_undo_of_watch_doctor_and_status_restores_the_jobs(kind, tmp_path):
-    store, state = str(tmp_path / "store"), tmp_path / "state"
-    saved = state / "state.json"
+    store = str(tmp_path / "store")
     with kind(tmp_path) as target, target.started("archive run", store) as archiver:
         add_jobs(target)
         next(line for line in archiver if line["event"] == "archive-following")
-        options = ("--archive", store, "--every", "1s", "--state", str(state))
-        with target.started("watch", *options) as messages:
-            wait_until(lambda: saved.exists() and QUEUE in saved.read_text(), "the first round")
-            target.call(QUEUE, "FLUSHALL")
-            notices = (notice for message in messages for notice in message["notices"])
-            event = next(notice for notice in notices if notice["id"] == "server.flushed")
+        watch = ("watch", *target.words, "--once", "--archive", store, "--state", "state")
+        run(target, *watch)
+        target.call(QUEUE, "FLUSHALL")
+        alerts = run(target, *watch).split("\n\n")
+        (alert,) = (alert for alert in alerts if "server.flushed" in alert)
 
         def status():
             return run(target, "archive", "status", *target.words, store)
 
         wait_until(lambda: "sturdis restore" in status(), "the archiver has found the loss")
         doctor = run(target, "doctor", *target.words, "--archive", store)
-        assert "before you restart your application" in event["do"]
-        undo, listing, *others = printed_commands(commands_last(event["do"]))
+        assert "before you restart your application" in alert
+        undo, listing, *others = printed_commands(alert)
         assert printed_restore(doctor).replace("file://", "") == listing
         listed = sturdis(*shlex.split(listing)[1:], env=target.environ, cwd=target.folder).stdout
         offered = [printed_restore(listed), printed_restore(status())]
