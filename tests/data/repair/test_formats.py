@@ -36,10 +36,11 @@ def folder(path, base, increment=start_corpus.SET):
 def base_with_a_large_value(data, program):
     settings = ("--appendonly", "yes", "--rdbcompression", "no")
     with start_server(data, *settings, server=program) as server:
-        for number in range(40):
-            server.call("XADD", f"events:{number}", "*", "event", "added")
-            server.call("HSET", f"job:{number}", "data", "{}")
-        server.call("SET", "cache", "~" * 4_000)
+        server.call_all(("XADD", f"events:{number}", "*", "event", "added") for number in range(40))
+        server.call_all(("HSET", f"job:{number}", "data", "{}") for number in range(40))
+        # The order of keys is random. If this key comes first, only the prefix that it shares
+        # with the keys after the damage shows which database they belong to.
+        server.call("SET", "job:large", "~" * 4_000)
         server.call("BGREWRITEAOF")
         wait_until(lambda: not (data / BASE).exists(), "a new base")
     (base,) = (data / PARTS).glob("*.rdb")
@@ -49,14 +50,13 @@ def base_with_a_large_value(data, program):
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params(MULTI_PART))
 def test_a_bad_sector_in_one_value_costs_no_other_key(row, tmp_path):
-    # The order of keys is random. If the damaged one is first, nothing shows the others' database.
-    bases = (base_with_a_large_value(tmp_path / f"data{n}", row.server) for n in range(10))
-    base = next(base for base in bases if b"job:" in base.read_bytes().partition(b"cache")[0])
-    data, content = base.parent.parent, base.read_bytes()
+    data = tmp_path / "data"
+    base = base_with_a_large_value(data, row.server)
+    content = base.read_bytes()
     at = (content.index(b"~" * 99) // SECTOR + 2) * SECTOR
     base.write_bytes(content[:at] + bytes(SECTOR) + content[at + SECTOR :])
     plan = damaged.repair(data, row.server).plan
-    assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("cache",))
+    assert (plan.keys_after, plan.losses.names) == ({0: 80}, ("job:large",))
 
 
 @embedded
