@@ -2,6 +2,7 @@
 
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -35,6 +36,22 @@ def test_background_up_is_found_and_stopped(tmp_path):
         ended = sturdis("down", env=environ)
     assert ended.stdout.splitlines()[0] == f"Stopped Redis at {found['url']}"
     assert sturdis("down", env=environ).stdout == "No local server is running\n"
+
+
+@pytest.mark.slow
+def test_failed_start_does_not_print_the_log_of_another_server(tmp_path):
+    up = ("up", "-d", *FREE, "--ephemeral", "--server", "embedded")
+    password_pipe = tmp_path / "password"
+    os.mkfifo(password_pipe)
+    with ThreadPoolExecutor() as pool:
+        failing_start = pool.submit(sturdis, *up, "--password-file", str(password_pipe))
+        # Its background process waits until the pipe is closed, and rejects the empty password.
+        with password_pipe.open("w"):
+            assert sturdis(*up).returncode == 0
+            assert sturdis("down").returncode == 0
+    result = failing_start.result()
+    assert "Redis is running" not in result.stderr
+    assert result.stderr.startswith("error[")
 
 
 @pytest.mark.parametrize("words", [("--spec", "-"), ("--password-file", "-"), ("--", "true")])
