@@ -74,7 +74,7 @@ def write(build):
     _local_server_record(build)
 
 
-def _one_line(code):
+def one_line(code):
     """Return JavaScript on one line, since the application runs each line separately."""
     return " ".join(code.split())
 
@@ -83,7 +83,7 @@ def _port(url):
     return redis.connection.parse_url(url)["port"]
 
 
-def _journal_fields(store):
+def journal_fields(store):
     """Return the names of the fields that have a value in some line of a journal."""
     lines = (line for path in store.glob("journal/*.zst") for line in json_lines(path))
     return {name for line in lines for name, value in line.items() if value}
@@ -97,11 +97,11 @@ def _journal_of_flows(build):
         url = variables["REDIS_URL"]
         archiver = build.started("archive", "run", "--exports", url, store.name)
         with node_application(_port(url)) as application:
-            application(_one_line(BEFORE_THE_EXPORT))
+            application(one_line(BEFORE_THE_EXPORT))
             with archiver:
                 wait_until(lambda: any(store.glob("exports/*.json")), "an export is stored")
-                application(_one_line(AFTER_THE_EXPORT))
-                wait_until(lambda: wanted <= _journal_fields(store), "the journal has it all")
+                application(one_line(AFTER_THE_EXPORT))
+                wait_until(lambda: wanted <= journal_fields(store), "the journal has it all")
         build.expect(store.name, jobs.contents(url))
     assert len([*store.glob("exports/*.json")]) == 1
 
@@ -118,11 +118,11 @@ def _journal_of_losses(build):
             application("await add('batch');")
             with archiver:
                 wait_until(lambda: any(store.glob("exports/*.json")), "an export is stored")
-                application(_one_line(OBLITERATE_A_BUSY_QUEUE))
-                wait_until(lambda: "was_busy" in _journal_fields(store), "the loss is journaled")
+                application(one_line(OBLITERATE_A_BUSY_QUEUE))
+                wait_until(lambda: "was_busy" in journal_fields(store), "the loss is journaled")
                 _evict_keys(url)
                 wait_until(
-                    lambda: "evicted_after" in _journal_fields(store), "the eviction is journaled"
+                    lambda: "evicted_after" in journal_fields(store), "the eviction is journaled"
                 )
     status = build.json("archive", "status", store.name, statuses=(0, 1))
     build.expect(store.name, status["losses"])
@@ -155,7 +155,7 @@ def _watch_with_retries(build):
             application("await queue('mails').waitUntilReady(); await add('ok'); work('ok');")
             with build.started(*watch, "--every", "1s"):
                 wait_until((folder / "activity.json").exists, "a check has ended")
-                application(_one_line(FAIL_RETRY_AND_STALL))
+                application(one_line(FAIL_RETRY_AND_STALL))
                 wait_until(has_counted, "the retry and the stalled job are counted")
         # A copy keeps the counts for the next digest, which sending it resets.
         sent = shutil.copytree(folder, build.folder / "digested")

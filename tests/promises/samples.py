@@ -7,10 +7,13 @@ from pathlib import Path
 
 from tests.promises import (
     activity_samples,
+    alert_samples,
     backup_samples,
     compose,
     jobs,
     journal_samples,
+    restore_samples,
+    state_samples,
     watch_sample,
 )
 from tests.promises.build import EMBEDDED
@@ -57,6 +60,10 @@ def write(build):
         _plain_tree(build)
     if "--thrifty" in build.attempt("archive", "run", "--help").stdout:
         activity_samples.write(build)
+    if "--auto-restore" in build.attempt("archive", "run", "--help").stdout:
+        restore_samples.write(build)
+        alert_samples.write(build)
+        state_samples.write(build)
     (build.folder / "up.log").unlink()
     for programs in (".cache", "state/sturdis/servers"):  # of this machine, or links to them
         shutil.rmtree(build.folder / programs, ignore_errors=True)

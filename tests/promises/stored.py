@@ -1,11 +1,21 @@
 """Today's build in a copy of the samples of a release, and how what it reads there is compared."""
 
 import json
+import sqlite3
+from contextlib import closing
 
 import pytest
 
+from sturdis.data.archive.exports.journal import segments
+from sturdis.data.archive.exports.records import Record
+from sturdis.data.archive.lease import ArchiverRecord
+from sturdis.data.archive.stores.folder_store import FolderStore
+from sturdis.health.watch.history import History
+from sturdis.health.watch.observe.observer import Stored
+from sturdis.health.watch.state import State
 from sturdis.model import formats
 from tests.promises import frozen, jobs, releases
+from tests.promises.journal_samples import json_lines
 from tests.promises.today import Today
 
 
@@ -33,6 +43,36 @@ class Samples(Today):
         """Compare the JSON that the release wrote with what this build has decoded from it."""
         texts = json.dumps(written), formats.encode(decoded)
         self.hold(missing(*(json.loads(text, object_hook=_sort_sets) for text in texts), name))
+
+    def hold_file(self, path, record_type):
+        """Check that every field of a JSON file is read."""
+        content = path.read_bytes()
+        self.hold_fields(json.loads(content), formats.decode(content, record_type), path.name)
+
+    def hold_export_backup(self, name):
+        """Check that every field of a backup in export mode is read."""
+        folder = self.folder / name
+        store = FolderStore(folder)
+        segment_names = segments.stored_since(store, 0)
+        assert len(segment_names) == len([*folder.glob("journal/*")]) > 0
+        for segment in segments.read(store, segment_names):
+            written = json_lines(folder / segment.name)
+            self.hold_fields(written, [segment.header, *segment.blocks], segment.name)
+        for path in folder.glob("exports/*.json"):
+            self.hold_file(path, Record)
+        (lease,) = json_lines(folder / "archiver.json.zst")
+        self.hold_fields(lease, formats.decode(formats.encode(lease), ArchiverRecord), "archiver")
+
+    def hold_watch_state(self, name):
+        """Check that every field in a state directory of `watch` is read. Return its notices."""
+        folder = self.folder / name
+        self.hold_file(folder / "state.json", State)
+        self.hold_file(folder / "activity.json", Stored)
+        with closing(sqlite3.connect(folder / "history.db")) as history:
+            rows = history.execute("SELECT notice FROM notices ORDER BY rowid").fetchall()
+        written = [json.loads(notice) for (notice,) in rows]
+        self.hold_fields(written, History(folder / "history.db", 60).notices(), "history.db")
+        return written
 
     def hold_contents(self, name, *options):
         """Start a server, and compare all that it holds with `expected/NAME.json`."""

@@ -1,25 +1,14 @@
 """Promise 2 for journals of flows and losses, the retries that `watch` counts, and removals."""
 
 import json
-import sqlite3
-from contextlib import closing
 
 import pytest
 import redis
 
-from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.records import Record
-from sturdis.data.archive.lease import ArchiverRecord
-from sturdis.data.archive.stores.folder_store import FolderStore
-from sturdis.health.watch.history import History
-from sturdis.health.watch.observe.observer import Stored
-from sturdis.health.watch.state import State
-from sturdis.model import formats
 from sturdis.model.target import RunningUp
 from tests.promises import jobs
 from tests.promises.activity_samples import FLOW_QUEUE, REMOVAL_RECORD
 from tests.promises.build import EMBEDDED
-from tests.promises.journal_samples import json_lines
 from tests.promises.stored import having, missing, of_jobs
 
 
@@ -52,36 +41,15 @@ def test_an_obliterate_and_an_eviction_in_the_journal_are_reported(stored):
 @having("journaled-flows")
 @pytest.mark.parametrize("name", ["journaled-flows", "journaled-losses"])
 def test_every_field_of_a_backup_in_export_mode_is_read(stored, name):
-    folder = stored.folder / name
-    store = FolderStore(folder)
-    segment_names = segments.stored_since(store, 0)
-    assert len(segment_names) == len([*folder.glob("journal/*")]) > 0
-    for segment in segments.read(store, segment_names):
-        written = json_lines(folder / segment.name)
-        stored.hold_fields(written, [segment.header, *segment.blocks], segment.name)
-    for path in folder.glob("exports/*.json"):
-        hold_file(stored, path, Record)
-    (lease,) = json_lines(folder / "archiver.json.zst")
-    stored.hold_fields(lease, formats.decode(formats.encode(lease), ArchiverRecord), "archiver")
-
-
-def hold_file(stored, path, record_type):
-    content = path.read_bytes()
-    stored.hold_fields(json.loads(content), formats.decode(content, record_type), path.name)
+    stored.hold_export_backup(name)
 
 
 @having("retries")
 @pytest.mark.parametrize("name", ["retries", "digested"])
 def test_every_field_that_watch_has_stored_is_read(stored, name):
     """`watch` itself would start afresh if it could not read these files."""
-    folder = stored.folder / name
-    hold_file(stored, folder / "state.json", State)
-    hold_file(stored, folder / "activity.json", Stored)
-    with closing(sqlite3.connect(folder / "history.db")) as history:
-        rows = history.execute("SELECT notice FROM notices ORDER BY rowid").fetchall()
-    written = [json.loads(notice) for (notice,) in rows]
-    assert name != "digested" or "digest" in {notice["kind"] for notice in written}
-    stored.hold_fields(written, History(folder / "history.db", 60).notices(), "history.db")
+    notices = stored.hold_watch_state(name)
+    assert name != "digested" or "digest" in {notice["kind"] for notice in notices}
 
 
 @having("removal-record.json")
@@ -98,4 +66,4 @@ def test_a_job_that_was_restored_once_is_not_restored_again(stored):
 
 @having("local-server.json")
 def test_the_record_of_a_running_local_server_is_read(stored):
-    hold_file(stored, stored.folder / "local-server.json", RunningUp)
+    stored.hold_file(stored.folder / "local-server.json", RunningUp)

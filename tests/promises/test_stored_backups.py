@@ -71,6 +71,9 @@ def test_lost_jobs_are_reported_unless_they_were_accepted(stored):
     count, flushed = (5, 6) if stored.release == "0.2.0" else (3, 5)
     for store, cause in (("accidents", "flushall"), ("restarted", "restart")):
         expected = [{"cause": cause, "queues": [{"queue": jobs.QUEUE, "jobs": count}]}]
+        # For this sample, 0.5.0 itself also lists the drop in the key count as a loss.
+        if (stored.release, store) == ("0.5.0", "restarted"):
+            expected.insert(0, {"cause": cause, "keys_before": 23, "keys_after": 1, "queues": []})
         stored.hold(missing(expected, losses(stored, store), store))
     stored.hold(missing([{"jobs": flushed}], losses(stored, "flushed-exports"), "flushed-exports"))
     for store in ("accepted", "accepted-exports"):

@@ -1,0 +1,12 @@
+# Written by sturdis render from the spec; edit the spec, not this file.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+- namespace.yaml
+- configmap.yaml
+- service.yaml
+- service-headless.yaml
+- networkpolicy.yaml
+- statefulset.yaml
+- servicemonitor.yaml
+- prometheusrule.yaml

@@ -1,0 +1,5 @@
+# Written by sturdis render from the spec; edit the spec, not this file.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+- "../../base"
