@@ -8,9 +8,11 @@ skipped, and the closing summary names the part; with STURDIS_REQUIRE_TIERS=1 th
 
 import importlib.util
 import os
+import resource
 import shutil
 import socket
 import subprocess
+import sys
 from collections.abc import Callable
 from functools import cache
 from pathlib import Path
@@ -209,7 +211,62 @@ def _browser() -> str:
 
 
 def _compiler() -> str:
-    return "" if shutil.which("cc") else "no cc on PATH (Debian: apt install gcc libc6-dev)"
+    if not shutil.which("cc"):
+        return "no cc on PATH (Debian: apt install gcc libc6-dev)"
+    return _proc()  # The library that drills preload reads /proc/self/fd.
+
+
+def _proc() -> str:
+    return "" if Path("/proc/self/stat").exists() else "no /proc (Linux only)"
+
+
+def _dev_full() -> str:
+    return "" if Path("/dev/full").is_char_device() else "no /dev/full (Linux only)"
+
+
+def _prlimit() -> str:
+    if hasattr(resource, "prlimit") and shutil.which("prlimit"):
+        return ""
+    return "no prlimit (Linux only: util-linux)"
+
+
+def _setpriv() -> str:
+    return "" if shutil.which("setpriv") else "no setpriv on PATH (Linux only: util-linux)"
+
+
+def _address_limit() -> str:
+    map_two_gib = (sys.executable, "-S", "-c", "import mmap; mmap.mmap(-1, 2 << 30)")
+    command = ["sh", "-c", 'ulimit -v 1048576 && ! "$@"', "sh", *map_two_gib]
+    result = subprocess.run(command, capture_output=True, check=False)
+    return "" if result.returncode == 0 else "this system does not enforce `ulimit -v`"
+
+
+def _loopback_range() -> str:
+    with socket.socket() as listener:
+        try:
+            listener.bind(("127.0.0.22", 0))
+        except OSError:
+            return "the loopback interface does not have all of 127.0.0.0/8 (Linux only)"
+    return ""
+
+
+def _pod_tools() -> str:
+    """Return why the host's tools cannot stand in for the tools of a container image."""
+    command = ["sh", "-c", "timeout 60 stat -c %s / && sha256sum /dev/null"]
+    if subprocess.run(command, capture_output=True, check=False).returncode:
+        return "no GNU timeout, stat and sha256sum on PATH (Linux only)"
+    return _proc()
+
+
+def _bash_completion() -> str:
+    command = ["bash", "-c", "complete -o nosort sturdis"]
+    result = subprocess.run(command, capture_output=True, check=False)
+    return "" if result.returncode == 0 else "bash is older than 4.4 (macOS: brew install bash)"
+
+
+def _dash() -> str:
+    # macOS has dash too, but with the BSD tools.
+    return _on_path("dash")() or missing("pod-tools")
 
 
 def _mounts() -> str:
@@ -261,13 +318,21 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "sandbox": ("bubblewrap, which runs the images of Compose services", _sandbox),
     "podman": ("podman, which runs the Compose file", _podman),
     "checkov": ("checkov, which scans what is rendered", _checkov),
-    "dash": ("dash, the shell of Debian's images", _on_path("dash")),
+    "dash": ("dash and the GNU tools, as in Debian's images", _dash),
+    "pod-tools": ("Linux tools, for the scripts that run in a pod", _pod_tools),
+    "new-bash": ("bash 4.4 or newer, for Tab completion", _bash_completion),
     "zsh": ("zsh, for Tab completion", _on_path("zsh")),
     "fish": ("fish, for Tab completion", _on_path("fish")),
     "busybox": ("busybox, the shell and tools of Alpine's images", _busybox),
     "shellcheck": ("shellcheck, for the scripts that run in a pod", _shellcheck),
     "browser": ("Chromium, for the pages of reports", _browser),
-    "compiler": ("a C compiler, for a disk that is slow", _compiler),
+    "compiler": ("a C compiler on Linux, for preloaded faults such as a slow disk", _compiler),
+    "proc": ("/proc, for facts about a server's process and host", _proc),
+    "dev-full": ("/dev/full, for output to a full disk", _dev_full),
+    "prlimit": ("prlimit, which limits the size and number of a server's files", _prlimit),
+    "setpriv": ("setpriv, which stops a server when its parent is killed", _setpriv),
+    "address-limit": ("a limit on the address space of a process", _address_limit),
+    "loopback-range": ("loopback addresses other than 127.0.0.1", _loopback_range),
     "strace": ("strace, for an fsync that fails in a pod", _on_path("strace")),
     "mounts": ("mounts of our own, for a disk that is small", _mounts),
     "firewall": ("nftables, for packets that are dropped", network.firewall_missing),

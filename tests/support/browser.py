@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,7 +26,7 @@ OFFLINE = (
 )  # fmt: skip
 """The full Chromium would otherwise call its maker's servers."""
 
-TIMED_OUT = 124
+SCREENSHOT_SECONDS = 60
 
 LAPTOP: ViewportSize = {"width": 1366, "height": 768}
 PHONE: ViewportSize = {"width": 390, "height": 844}
@@ -80,6 +82,19 @@ def visit(
         yield tab
 
 
+def _run_with_timeout(command: list[str]) -> subprocess.CompletedProcess[str]:
+    """Run Chromium. If it hangs, kill it and its children, and raise `TimeoutExpired`."""
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0
+    ) as process:
+        try:
+            stdout, stderr = process.communicate(timeout=SCREENSHOT_SECONDS)
+        finally:
+            if process.returncode is None:
+                os.killpg(process.pid, signal.SIGKILL)
+    return subprocess.CompletedProcess(command, process.returncode, stdout, stderr)
+
+
 def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
     """Save a screenshot of a page, and return the page as the browser has it, with its console."""
     files = (f"--user-data-dir={folder / 'profile'}", f"--screenshot={picture}")
@@ -93,10 +108,11 @@ def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
         url,
     ]
     for _attempt in range(3):  # on a busy machine Chromium may stand still for good
-        limited = ["timeout", "--kill-after=5", "60", *command]
-        drawn = subprocess.run(limited, capture_output=True, text=True, check=False)
-        if drawn.returncode != TIMED_OUT:
+        with suppress(subprocess.TimeoutExpired):
+            drawn = _run_with_timeout(command)
             break
+    else:
+        raise AssertionError(f"Chromium took no screenshot within {SCREENSHOT_SECONDS}s")
     assert drawn.returncode == 0, drawn.stderr
     assert Path(picture).read_bytes().startswith(b"\x89PNG")
     console = (line for line in drawn.stderr.splitlines() if "CONSOLE" in line)

@@ -9,7 +9,6 @@ import socket
 import time
 import weakref
 from collections.abc import Callable
-from pathlib import Path
 from threading import Event
 
 from bullmq import Queue
@@ -18,7 +17,9 @@ from sturdis.access.redis.client import Link
 from sturdis.data.archive.stream.primary import Primary
 from sturdis.model.address import Address
 from sturdis.model.replies import ErrorReply
+from tests import tiers
 from tests.support.alert_cases import QUEUES
+from tests.support.processes import child_pids
 from tests.support.servers import LOOPBACK, Server, wait_until
 
 ODD = QUEUES[1]
@@ -116,14 +117,14 @@ def kill_a_rewrite(server: Server) -> None:
     server.call("SET", "a", "b")
     server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000)
     server.call("BGREWRITEAOF")
-    children = Path(f"/proc/{server.process.pid}/task/{server.process.pid}/children")
-    wait_until(lambda: children.read_text() != "", "the rewrite")
-    for child in children.read_text().split():
-        os.kill(int(child), signal.SIGKILL)
+    wait_until(lambda: bool(child_pids(server.process.pid)), "the rewrite")
+    for child in child_pids(server.process.pid):
+        os.kill(child, signal.SIGKILL)
     wait_until(lambda: persistence(server, "aof_last_bgrewrite_status") == "err", "its end")
 
 
 def fill_the_disk(server: Server) -> None:
+    tiers.need("prlimit")
     resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (1, 1))
     server.call("SET", "a", "b")
     wait_until(lambda: persistence(server, "aof_last_write_status") == "err", "MISCONF")

@@ -2,8 +2,8 @@
 
 import os
 import signal
-from pathlib import Path
 
+from tests.support.processes import child_pids
 from tests.support.servers import Server, wait_until
 
 AOF = ("--appendonly", "yes", "--appendfsync", "no")
@@ -14,9 +14,8 @@ def rewrite(server: Server, *, killed: bool = False) -> None:
     server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000 if killed else 0)
     server.call("BGREWRITEAOF")
     if killed:
-        pid = server.process.pid
-        (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        os.kill(int(child), signal.SIGKILL)
+        (child,) = child_pids(server.process.pid)
+        os.kill(child, signal.SIGKILL)
     wait_until(
         lambda: server.info("persistence")["aof_rewrite_in_progress"] == "0", "the rewrite's end"
     )

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from sturdis.access.local import binaries
-from tests import matrix
+from tests import matrix, tiers
 
 TOOLS = (
     "awk", "dd", "grep", "head", "id", "mkdir", "mv", "od", "rm", "sed", "sha256sum", "sleep",
@@ -72,6 +72,7 @@ def shell(name: str, server: str, folder: Path, *, client: bool = False) -> Shel
     With `client` the image has the product's command line too: of the server's own release, or
     of the nearest that is here.
     """
+    tiers.need(name)
     tools, programs = folder / "tools", folder / "programs"
     tools.mkdir(parents=True)
     programs.mkdir()

@@ -1,11 +1,13 @@
 """Runs a program on a pseudo-terminal, and shows what would stay on its screen."""
 
+import contextlib
 import fcntl
 import os
 import pty
 import re
 import struct
 import subprocess
+import sys
 import termios
 
 from rich.cells import cell_len
@@ -37,6 +39,26 @@ def on_a_terminal(command, *, columns=80, answers=(), cwd=None, **variables):
             pass
     os.close(leader)
     return process.returncode, written.decode().replace("\r\n", "\n")
+
+
+def with_controlling_terminal(command):
+    """Return a command that runs in a new session, with its standard input as /dev/tty."""
+    script = (
+        "import fcntl, os, sys, termios\n"
+        "os.setsid()\n"
+        "fcntl.ioctl(0, termios.TIOCSCTTY, 0)\n"
+        "os.execvp(sys.argv[1], sys.argv[1:])"
+    )
+    return [sys.executable, "-S", "-c", script, *command]
+
+
+def read_until_closed(leader):
+    """Return the rest of a terminal's output. On macOS, unread output can block an exit."""
+    output = b""
+    with contextlib.suppress(OSError):  # how Linux reports that the other side is closed
+        while chunk := os.read(leader, 4096):
+            output += chunk
+    return output
 
 
 def remaining(written):

@@ -8,11 +8,35 @@ from sturdis.health.verify import checks
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.model.address import Address
 from sturdis.model.spec import Spec
+from tests import tiers
 from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
-NOT_SHOWN_HERE = set() if Path("/sys/kernel").exists() else {"memory.hugepages"}
-"""Checks that are n/a on this machine, as in a chroot without /sys."""
+HOST_CHECKS = {
+    "memory.hugepages",
+    "memory.overcommit",
+    "memory.room",
+    "persistence.disk",
+    "persistence.folder",
+    "persistence.lasting",
+    "persistence.loaded",
+}
+"""Checks that inspect the server's host through /proc."""
+
+
+def _unavailable_checks() -> set[str]:
+    if tiers.missing("proc"):
+        return HOST_CHECKS
+    return set() if Path("/sys/kernel").exists() else {"memory.hugepages"}
+
+
+NOT_SHOWN_HERE = _unavailable_checks()
+"""Checks that are n/a on this machine, as on macOS or in a chroot without /sys."""
+
+
+def without_unavailable(expected: dict[str, str]) -> dict[str, str]:
+    """Return the expected verdicts of the checks that can run on this machine."""
+    return {check: verdict for check, verdict in expected.items() if check not in NOT_SHOWN_HERE}
 
 
 def verdicts(*arguments: str, **options: Any) -> tuple[int, dict[str, str]]:

@@ -27,7 +27,7 @@ def is_asked_by_sturdis():
 
 
 def hide(module, names):
-    hidden = {name: vars(module).pop(name) for name in names}
+    hidden = {name: vars(module).pop(name) for name in names if hasattr(module, name)}
 
     def find(name):
         if name not in hidden or is_asked_by_sturdis():
