@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.running import STURDIS, error_code, running, sturdis
 from tests.support.servers import start_server, wait_until
+from tests.support.terminals import read_until_closed
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -33,9 +34,11 @@ def test_pipe_gets_only_the_reply(up):
 def test_terminal_output_matches_redis_cli(up):
     leader, follower = pty.openpty()
     command = [*STURDIS, "cli", "--target", up.url, "config", "get", "appendonly"]
-    subprocess.run(command, stdout=follower, check=True)
-    os.close(follower)
-    assert os.read(leader, 4096) == b'1) "appendonly"\r\n2) "yes"\r\n'
+    with subprocess.Popen(command, stdout=follower) as process:
+        os.close(follower)
+        output = read_until_closed(leader)
+    assert process.returncode == 0
+    assert output == b'1) "appendonly"\r\n2) "yes"\r\n'
     os.close(leader)
 
 
@@ -116,6 +119,7 @@ def test_a_closed_pipe_is_no_error(up):
     assert (answer.returncode, answer.stderr) == (0, "")
 
 
+@pytest.mark.tier("dev-full")
 def test_reports_full_disk_on_stdout(up):
     line = f"{' '.join(STURDIS)} cli --target {up.url} ping > /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
@@ -124,12 +128,14 @@ def test_reports_full_disk_on_stdout(up):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [("--help",), ("--version",), ("verify", "--help")])
+@pytest.mark.tier("dev-full")
 def test_reports_full_disk_when_printing_help(words):
     line = f"{' '.join(STURDIS)} {' '.join(words)} > /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=False)
     assert (answer.returncode, error_code(answer)) == (15, "output.lost")
 
 
+@pytest.mark.tier("dev-full")
 def test_full_disk_on_stderr_keeps_the_exit_status():
     line = f"{' '.join(STURDIS)} 2> /dev/full"
     answer = subprocess.run(["sh", "-c", line], capture_output=True, check=False)

@@ -92,6 +92,7 @@ def in_shell(*command):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("new-bash")
 def test_the_script_works_in_bash():
     script = (
         'eval "$(sturdis completion bash 2>/dev/null)"; COMP_WORDS=(sturdis queues ret);'

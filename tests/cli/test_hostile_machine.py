@@ -3,7 +3,6 @@
 import os
 import signal
 import subprocess
-import sys
 
 import pytest
 
@@ -38,7 +37,7 @@ def test_second_hangup_does_not_kill_the_server():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems limit no address space")
+@pytest.mark.tier("address-limit")
 def test_thread_limit_gives_a_clean_error_and_no_leftovers(tmp_path):
     answer = subprocess.run(
         ["sh", "-c", f'{NO_THREADS}; exec "$@"', "sh", *STURDIS, "up", "--ephemeral"],

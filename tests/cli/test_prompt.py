@@ -9,6 +9,7 @@ import pytest
 from sturdis.cli.redis_cli import prompt
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import start_server
+from tests.support.terminals import read_until_closed
 
 
 @pytest.mark.parametrize(
@@ -48,6 +49,7 @@ def test_a_prompt_answers_and_remembers_no_password(tmp_path):
                     shown += os.read(leader, 1000)
                 os.write(leader, f"{line}\n".encode())
                 shown += os.read(leader, 1)
+            read_until_closed(leader)
             assert process.wait() == 0
     os.close(leader)
     text = shown.decode()

@@ -143,7 +143,8 @@ def test_each_server_has_ten_drills_or_more_and_each_drill_a_server():
 )  # fmt: skip
 def test_each_fault_stays_within_its_allowed_loss(drill, row, tmp_path, tell):
     result = run(drill, row, tmp_path)
-    wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
+    if not tiers.lacks("proc"):
+        wait_until(lambda: not running_in(tmp_path), "all that the drill started has ended")
     why = [f"{reason['verdict']}: {reason['what']}" for reason in result["reasons"]]
     tell([f"seed {result['seed']}: {reason}" for reason in why[:2]])
     if result["verdict"] == "unknown" and not tiers.REQUIRED:

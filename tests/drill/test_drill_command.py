@@ -248,11 +248,13 @@ def test_list_shows_missing_capabilities(tmp_path):
     told = json.loads(drill("list", "--json", "--server", "embedded", env=bare).stdout)["drills"]
     by_name = {one["name"]: one for one in told}
     assert by_name["kill-9"]["lacking"] == []
-    assert any("cc" in why for why in by_name["power-cut"]["lacking"])
+    reason = "requires Linux" if tiers.missing("proc") else "cc"
+    assert any(reason in why for why in by_name["power-cut"]["lacking"])
     assert "power-cut" in drill("list", "--server", "embedded").stdout
 
 
 @pytest.mark.slow
+@pytest.mark.tier("mounts")
 def test_non_root_user_lacks_the_disk_capability():
     answer = sturdis_of_an_ordinary_user("drill", "list", "--json", "--server", "embedded")
     by_name = {one["name"]: one["lacking"] for one in json.loads(answer.stdout)["drills"]}

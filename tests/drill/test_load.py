@@ -2,7 +2,6 @@
 
 import subprocess
 from collections import Counter
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -30,7 +29,9 @@ from tests.support.loads import (
     plan,
     wait_for_events,
 )
+from tests.support.processes import command_line
 from tests.support.servers import LOOPBACK, PATIENCE, Server, start_server
+from tests.support.socket_paths import socket_path
 from tests.support.tls_servers import Authority, start_tls_server
 
 pytestmark = pytest.mark.tier("embedded")
@@ -236,10 +237,11 @@ def test_a_load_reaches_a_server_over_tls(language, tmp_path):
 @pytest.mark.slow
 @languages
 def test_a_load_reaches_a_server_at_a_socket(language, tmp_path):
-    log, socket = tmp_path / "log", str(tmp_path / "socket")
+    log = tmp_path / "log"
     with (
-        start_server(tmp_path / "data", "--unixsocket", socket),
-        load(Address("", path=socket), log, language),
+        socket_path("socket") as socket,
+        start_server(tmp_path / "data", "--unixsocket", str(socket)),
+        load(Address("", path=str(socket)), log, language),
     ):
         wait_for_events(log, Done, 5)
 
@@ -252,7 +254,7 @@ def test_password_stays_out_of_logs_and_arguments(language, server, tmp_path):
     address = Address(LOOPBACK, server.port, password=word)
     with load(address, log, language) as adds:
         wait_for_events(log, Done, 5)
-        assert word.encode() not in Path(f"/proc/{adds.pid}/cmdline").read_bytes()
+        assert word not in command_line(adds.pid)
         adds.stop_adding()
         adds.wait_until_added(PATIENCE)
         adds.end()

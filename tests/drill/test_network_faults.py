@@ -176,6 +176,7 @@ def tables():
     return told.stdout
 
 
+@pytest.mark.tier("prlimit")
 def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)
     with faulty(tmp_path, storm, "embedded") as fault, Link(fault.rig.address) as before:
@@ -193,6 +194,7 @@ def test_connection_storm_is_rejected_and_existing_clients_continue(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("in_storm", "unserved"), [(True, 0), (False, 1)])
+@pytest.mark.tier("prlimit")
 def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved):
     storm = ClientStorm(files=64, more=5, seconds=0.2)
     with faulty(tmp_path, storm, "embedded") as fault:
@@ -203,6 +205,7 @@ def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved
         assert figure(fault, "unserved") == unserved
 
 
+@pytest.mark.tier("prlimit")
 def test_storm_distinguishes_a_hang_from_a_refusal(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)
     with faulty(tmp_path, storm, "embedded") as fault:

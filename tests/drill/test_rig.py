@@ -139,6 +139,7 @@ def test_two_rigs_run_concurrently(tmp_path):
         assert one.address != two.address
 
 
+@pytest.mark.tier("proc")
 def test_port_is_outside_the_ephemeral_range():
     low = int(ports.PORT_RANGE.read_text().split()[0])
     assert all(ports.LOWEST_PORT <= ports.free_port() < low for _ in range(20))
@@ -191,6 +192,7 @@ def test_small_disk_is_removed_even_if_saving_fails(tmp_path):
 
 
 @pytest.mark.tier("embedded")
+@pytest.mark.tier("prlimit")
 def test_server_cannot_raise_the_file_limit(tmp_path):
     with rigged(tmp_path, RigPlan(server="embedded", file_limit=256)) as rig:
         assert rig.call("CONFIG", "GET", "maxclients") == (b"maxclients", b"224")

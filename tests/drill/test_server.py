@@ -98,6 +98,7 @@ def test_unowned_server_is_never_killed(tmp_path):
     assert unknown.value.code == ended.value.code == "drill.not_ours"
 
 
+@pytest.mark.tier("proc")
 def test_pid_reported_by_the_server_is_not_trusted(tmp_path):
     with (
         subprocess.Popen(["sleep", "600"]) as victim,

@@ -102,6 +102,7 @@ def test_translation_to_cel_is_idempotent(written):
     assert where.in_cel(where.in_cel(written)) == where.in_cel(written)
 
 
+@pytest.mark.tier("address-limit")
 def test_conditions_have_bounded_time_and_memory():
     """In a process of its own with few resources, on a job whose values are large."""
     script = """

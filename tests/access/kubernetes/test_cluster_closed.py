@@ -82,6 +82,7 @@ current-context: there
         thread.join()
 
 
+@pytest.mark.tier("proc")
 def test_closed_watch_never_writes_to_a_reused_descriptor(api_server):
     seen = threading.Semaphore(0)
     errors: list[str] = []

@@ -257,7 +257,8 @@ def test_a_plugin_reads_from_a_terminal_and_never_from_a_pipe(api, configure, tm
     command = [sys.executable, "-c", f"{program} Cluster().get(Ref(POD, 'a', 'b'))"]
     configure(plugin(tmp_path, script, interactiveMode="IfAvailable"))
     keyboard, terminal = pty.openpty()
-    with os.fdopen(keyboard, "wb", buffering=0) as keys, os.fdopen(terminal, "rb") as stdin:
+    # The keyboard closes first: on macOS, closing the terminal can wait until its echo is read.
+    with os.fdopen(terminal, "rb") as stdin, os.fdopen(keyboard, "wb", buffering=0) as keys:
         keys.write(b"123\n")
         subprocess.run(command, stdin=stdin, check=True)
     subprocess.run(command, input=b"456\n", check=True)

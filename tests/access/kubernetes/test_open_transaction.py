@@ -31,6 +31,7 @@ def evidence(folder, shell=("sh",)):
 
 @pytest.mark.tier("redis-server")
 @pytest.mark.parametrize("rewrites", [True, False])
+@pytest.mark.tier("pod-tools")
 def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
     with start(tmp_path) as server:
         server.call_all(TRANSACTION)

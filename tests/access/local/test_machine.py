@@ -51,6 +51,7 @@ def look(root: Path, pid: str = "42", age: str = "100", folder: str | None = "/"
 
 
 @pytest.mark.tier("embedded")
+@pytest.mark.tier("proc")
 def test_identifies_local_server_by_pid_and_uptime(tmp_path):
     with start_server(tmp_path) as server:
         info = server.info("server")

@@ -1,6 +1,5 @@
 """Where a password may come from, and that it is never shown."""
 
-import contextlib
 import os
 import pty
 import subprocess
@@ -11,6 +10,7 @@ import pytest
 
 from tests.support.running import STURDIS, error_code, sturdis
 from tests.support.servers import start_server
+from tests.support.terminals import read_until_closed, with_controlling_terminal
 
 pytestmark = pytest.mark.tier("embedded")
 
@@ -70,8 +70,9 @@ def test_a_password_comes_through_a_pipe(closed, path):
 
 def test_password_prompt_does_not_echo(closed):
     leader, follower = pty.openpty()
+    command = [*STURDIS, "cli", "--target", closed, "--password-file", "-", "ping"]
     with subprocess.Popen(
-        ["setsid", "--ctty", *STURDIS, "cli", "--target", closed, "--password-file", "-", "ping"],
+        with_controlling_terminal(command),
         stdin=follower,
         stdout=subprocess.PIPE,
         stderr=follower,
@@ -81,13 +82,11 @@ def test_password_prompt_does_not_echo(closed):
         while not shown.endswith(b"Password: "):
             shown += os.read(leader, 100)
         os.write(leader, f"{SECRET}\n".encode())
+        os.close(follower)
+        shown += read_until_closed(leader)
         assert process.communicate()[0] == "PONG\n"
-    os.set_blocking(leader, False)
-    with contextlib.suppress(BlockingIOError):
-        shown += os.read(leader, 1000)
     assert shown.decode().split() == ["Password:"]
     os.close(leader)
-    os.close(follower)
 
 
 def test_warns_of_world_readable_password_file(closed, tmp_path):

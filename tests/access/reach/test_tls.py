@@ -14,6 +14,7 @@ from sturdis.health.verify import redis_target
 from sturdis.model import address
 from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server
+from tests.support.socket_paths import socket_path
 from tests.support.tls_servers import Authority, TlsServer, start_tls_server
 
 pytestmark = pytest.mark.tier("redis-server")
@@ -167,9 +168,10 @@ def test_rejects_unusable_tls_files_before_connecting(tmp_path, authority):
 
 
 def test_a_socket_in_an_odd_folder_is_checked_as_well(tmp_path):
-    socket = tmp_path / "a b?#%" / "redis.sock"
-    socket.parent.mkdir()
-    with start_server(tmp_path / "server", "--unixsocket", str(socket)):
+    with (
+        socket_path("a b?#%/redis.sock") as socket,
+        start_server(tmp_path / "server", "--unixsocket", str(socket)),
+    ):
         url = str(address.Address("", path=str(socket), db=3))
         answer = sturdis("verify", "--write", url, "--json")
         report = json.loads(answer.stdout)
@@ -194,7 +196,8 @@ def subprocess_of_a_shell(line: str) -> str:
     ).stdout
 
 
-def test_missing_socket_is_unreachable(tmp_path):
-    answer = ping(f"unix://{tmp_path}/none.sock")
+def test_missing_socket_is_unreachable():
+    with socket_path("none.sock") as socket:
+        answer = ping(f"unix://{socket}")
     assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
     assert "No such file" in answer.stderr

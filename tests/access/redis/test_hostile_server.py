@@ -29,6 +29,7 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["cli", "verify", "doctor", "copy"])
 @pytest.mark.parametrize("answer", [liars.endless_bulk, liars.huge_array, liars.nested_arrays])
+@pytest.mark.tier("address-limit")
 def test_endless_reply_is_cut_off(verb, answer, tmp_path):
     with liars.lying(answer) as address:
         words = {

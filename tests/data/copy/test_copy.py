@@ -22,6 +22,7 @@ from sturdis.model.aof.manifest import Manifest
 from sturdis.model.servers import Server as Program
 from tests.support.append_only import MULTI, command
 from tests.support.copying import AOF, copy, keeps_history, url
+from tests.support.processes import child_pids
 from tests.support.running import SERVERS, STURDIS, error_code, running, sturdis
 from tests.support.servers import Server, start_server, wait_until
 
@@ -108,9 +109,8 @@ def slow_rewrite(folder: Path):
 
 def end_rewrite(server: Server) -> None:
     """Kill the process that rewrites."""
-    children = f"/proc/{server.process.pid}/task/{server.process.pid}/children"
-    for child in Path(children).read_text().split():
-        os.kill(int(child), signal.SIGKILL)
+    for child in child_pids(server.process.pid):
+        os.kill(child, signal.SIGKILL)
 
 
 @pytest.mark.slow

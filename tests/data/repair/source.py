@@ -23,6 +23,7 @@ from tests import tiers
 from tests.data.repair import obeying, orders, serving
 from tests.data.repair.serving import JOBS, Held, Serving, View
 from tests.data.repair.units import units
+from tests.support.processes import child_pids
 from tests.support.servers import wait_until
 
 
@@ -208,8 +209,8 @@ def _break_rewrite(life: Serving) -> None:
     life.link.config_set("rdb-key-save-delay", 10_000_000)
     life.link.bgrewriteaof()
     server = int(life.link.info("server")["process_id"])
-    (child,) = Path(f"/proc/{server}/task/{server}/children").read_text().split()
-    os.kill(int(child), signal.SIGKILL)
+    (child,) = child_pids(server)
+    os.kill(child, signal.SIGKILL)
     wait_until(lambda: not _rewriting(life), "the rewrite's end")
     life.link.config_set("rdb-key-save-delay", 0)
 

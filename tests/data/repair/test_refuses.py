@@ -103,7 +103,7 @@ def test_rejects_folder_used_by_up(tmp_path):
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="other systems do not tell who has a file open")
+@pytest.mark.tier("proc")
 def test_rejects_folder_used_by_another_server(tmp_path):
     with start_server(tmp_path / "data", "--appendonly", "yes"):
         answer = sturdis("repair", str(tmp_path / "data"), "--yes")

@@ -4,28 +4,18 @@ import json
 import os
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from sturdis.access.local import binaries
 from sturdis.access.local.process import Adopted
+from tests.support.processes import EXEC_OUTLIVING_PARENT, has_exited
 from tests.support.running import error_code, program, running, sturdis
 from tests.support.servers import PATIENCE, wait_until
 
-SETPRIV = pytest.mark.skipif(sys.platform != "linux", reason="the parent-death signal is Linux's")
 
-
-def gone(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    return Path(f"/proc/{pid}/stat").read_text().split()[2] == "Z"
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="pidfds are Linux's")
+@pytest.mark.tier("proc")
 def test_detects_exit_of_an_unreaped_adopted_process():
     with subprocess.Popen(["sleep", "60"]) as child:
         adopted = Adopted(child.pid)
@@ -37,7 +27,7 @@ def test_detects_exit_of_an_unreaped_adopted_process():
     assert adopted.wait(0) == 0
 
 
-@SETPRIV
+@pytest.mark.tier("setpriv")
 @pytest.mark.tier("embedded")
 def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
     data = tmp_path / "data"
@@ -46,7 +36,7 @@ def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
         server = up.server_pid
         up.process.kill()
         up.process.wait()
-        wait_until(lambda: gone(server), "the server's end")
+        wait_until(lambda: has_exited(server), "the server's end")
     with running("--data", str(data)) as again:
         assert again.cli("get", "k") == "v"
 
@@ -54,15 +44,15 @@ def test_killing_up_stops_its_server_and_allows_a_new_start(tmp_path):
 @pytest.fixture
 def left_behind(tmp_path):
     """A server whose `up` was killed where the system could not end it with that."""
-    unbound = "exec setpriv --pdeathsig clear --" if sys.platform == "linux" else "exec"
-    server = program(tmp_path / "server", f'{unbound} {binaries.find_embedded()} "$@" <&-')
+    script = f'{EXEC_OUTLIVING_PARENT} {binaries.find_embedded()} "$@" <&-'
+    server = program(tmp_path / "server", script)
     with running("--data", str(tmp_path / "data"), "--server", server) as up:
         up.cli("set", "k", "v")
         pid = up.server_pid
         up.process.kill()
         up.process.wait()
         yield up, pid
-    if not gone(pid):
+    if not has_exited(pid):
         os.kill(pid, signal.SIGKILL)
 
 
@@ -75,7 +65,7 @@ def test_orphaned_server_keeps_its_folder_and_can_be_adopted(left_behind, tmp_pa
     assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
     assert f"\n    sturdis up --data {tmp_path / 'data'} --adopt\n" in answer.stderr
     assert sturdis("verify").returncode == 13, "an up that is gone is not found"
-    assert not gone(pid)
+    assert not has_exited(pid)
 
 
 @pytest.mark.tier("embedded")
@@ -111,7 +101,7 @@ def test_an_adopted_server_is_stopped_by_its_new_up(left_behind, tmp_path):
     _up, pid = left_behind
     with running("--data", str(tmp_path / "data"), "--adopt") as adopter:
         assert adopter.stop() == 0
-    assert gone(pid)
+    assert has_exited(pid)
 
 
 @pytest.mark.tier("embedded")
@@ -121,7 +111,7 @@ def test_a_server_that_does_not_answer_is_not_adopted(left_behind, tmp_path):
     answer = sturdis("up", "--data", str(tmp_path / "data"), "--adopt", "--metrics-port", "0")
     assert (answer.returncode, error_code(answer)) == (11, "data.locked")
     assert f"kill {pid}" in answer.stderr
-    assert not gone(pid)
+    assert not has_exited(pid)
 
 
 @pytest.mark.tier("embedded")

@@ -110,6 +110,7 @@ def test_an_address_of_another_machine_is_refused(password_file):
     assert "cannot listen on 203.0.113.1" in answer.stderr
 
 
+@pytest.mark.tier("address-limit")
 def test_reports_too_little_memory_to_start(tmp_path):
     kibibytes = 20_000  # of address space: enough for the program, too little to run
     limited = f'[ "$1" = --version ] || ulimit -v {kibibytes}'

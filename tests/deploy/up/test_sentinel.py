@@ -1,7 +1,6 @@
 import json
 import shutil
 import signal
-import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +22,7 @@ from sturdis.drill.events import Acknowledged, Done
 from sturdis.errors import TargetError
 from sturdis.model.render.redis_conf import MOST_LAG
 from tests.support import damaged, loads
+from tests.support.processes import EXEC_OUTLIVING_PARENT
 from tests.support.running import (
     SERVERS,
     STURDIS,
@@ -158,7 +158,7 @@ def test_long_busy_master_is_replaced_and_the_spec_key_is_named(tmp_path):
 
 @pytest.mark.slow
 @embedded
-@pytest.mark.skipif(sys.platform != "linux", reason="processor time is read from /proc")
+@pytest.mark.tier("proc")
 @pytest.mark.thorough
 def test_busy_master_stays_and_frozen_master_is_replaced_sooner(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded", more_spec=longest(600)) as deployed:
@@ -240,10 +240,9 @@ def test_advised_commands_recover_from_a_lost_deployment_record(tmp_path):
 @embedded
 def test_next_up_stops_leftovers_of_a_killed_one(tmp_path):
     """As where no parent-death signal is, or by a replica that ignored it."""
-    data, unbound = tmp_path / "data", "exec"
-    if sys.platform == "linux":
-        unbound = "exec setpriv --pdeathsig clear --"
-    server = program(tmp_path / "server", f'{unbound} {binaries.find_embedded()} "$@" <&-')
+    data = tmp_path / "data"
+    script = f'{EXEC_OUTLIVING_PARENT} {binaries.find_embedded()} "$@" <&-'
+    server = program(tmp_path / "server", script)
     with deployment(data, "--server", server) as deployed:
         deployed.call("SET", "k", "v")
         first = deployed.info("server")["run_id"]

@@ -214,6 +214,7 @@ def test_signal_before_startup_leaves_no_folder(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier("embedded")
+@pytest.mark.tier("dev-full")
 def test_closed_output_does_not_stop_the_server():
     command = f"{' '.join(STURDIS)} up --ephemeral --server embedded -- sturdis cli ping"
     answer = subprocess.run(

@@ -57,6 +57,7 @@ every_shell = pytest.mark.parametrize(
 
 
 @every_shell
+@pytest.mark.tier("pod-tools")
 def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
     words = [*SHELLS[shell], "-c", kubernetes_pod.SCRIPT, "sh", "no..host", str(tmp_path)]
     ran = subprocess.run(words, capture_output=True, check=True)
@@ -77,6 +78,7 @@ def test_script_reads_machine_facts_in_every_shell(shell, tmp_path):
 @pytest.mark.tier("embedded")
 @pytest.mark.tier("redis-server")
 @every_shell
+@pytest.mark.tier("pod-tools")
 def test_retries_refused_connection(shell, tmp_path):
     port = ports.free_port()
     words = [*SHELLS[shell], "-xc", kubernetes_pod.ASK, "sh", "127.0.0.1", "", str(port)]

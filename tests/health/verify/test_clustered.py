@@ -145,6 +145,7 @@ def test_reports_fault_of_another_master_with_its_node(tmp_path):
 
 
 @pytest.mark.tier("embedded")
+@pytest.mark.tier("proc")
 def test_every_master_is_fixed(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (named, other):
         name = next(f"{{q{n}}}" for n in range(100) if is_here(other, f"{{q{n}}}"))

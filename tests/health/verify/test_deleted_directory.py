@@ -24,6 +24,7 @@ def waiting_jobs(server: Server) -> list[tuple[object, object]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
+@pytest.mark.tier("proc")
 def test_jobs_survive_the_advice_for_a_deleted_data_directory(tmp_path, program):
     here = shell_command("cd", str(tmp_path))  # the advice saves the jobs in the working directory
     directory = tmp_path / "data"

@@ -44,6 +44,7 @@ BY_NATURE = {
         (dragonfly.UNDECLARED, {}),
     ],
 )
+@pytest.mark.tier("proc")
 def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
     with dragonfly.standing_in(tmp_path, mode) as url:
         status, found = not_passed("--write", url)

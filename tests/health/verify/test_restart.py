@@ -74,10 +74,10 @@ def test_prompts_on_a_terminal(says, status, restarted):
             [*STURDIS, "verify", "--restart"],
             stdin=follower, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
         )  # fmt: skip
-        os.close(follower)
         os.write(leader, f"{says}\n".encode())
         _printed, asked = process.communicate()
         os.close(leader)
+        os.close(follower)  # Last, because macOS can otherwise wait until the echo is read.
         assert process.returncode == status
         assert "Restart it?" in asked
         assert (up.info("server")["run_id"] != before) == restarted

@@ -280,6 +280,7 @@ def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("mounts")
 def test_advice_works_in_a_container(tmp_path):
     own_processes = ("unshare", "--map-root-user", "--pid", "--kill-child")
     if subprocess.run([*own_processes, "true"], check=False).returncode:

@@ -26,7 +26,7 @@ from tests.support.examining import examined, ids, told
 from tests.support.faults import url_of
 from tests.support.running import error_code, running, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
-from tests.support.verdicts import not_passed, verdicts
+from tests.support.verdicts import not_passed, verdicts, without_unavailable
 
 NOT_ASKED = dict.fromkeys(("roundtrip", "configuration", "bullmq.features", "bullmq.job"), "n/a")
 """Checks that write or need a spec, on a server of others."""
@@ -43,7 +43,7 @@ def plain(tmp_path: Path) -> Iterator[str]:
 def test_an_address_is_checked_as_it_is(plain):
     status, found = not_passed(plain, "--metrics", "http://127.0.0.1:1/metrics")
     assert status == 1
-    assert found == NOT_ASKED | {
+    expected = NOT_ASKED | {
         "persistence.appendonly": "fail",
         "persistence.lasting": "n/a",
         "persistence.loaded": "n/a",
@@ -58,6 +58,7 @@ def test_an_address_is_checked_as_it_is(plain):
         "keys.expiry": "n/a",
         "metrics": "fail",
     }
+    assert found == without_unavailable(expected)
 
 
 @pytest.mark.tier("embedded")

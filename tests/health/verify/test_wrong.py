@@ -14,10 +14,11 @@ from sturdis.access.redis.client import Link
 from sturdis.errors import TargetError
 from sturdis.model.address import Address
 from sturdis.model.spec import Memory, Spec
+from tests import tiers
 from tests.support.faults import url_of
 from tests.support.running import SERVERS, STURDIS, sturdis
 from tests.support.servers import LOOPBACK, Server, start_server, wait_until
-from tests.support.verdicts import troubles
+from tests.support.verdicts import troubles, without_unavailable
 from tests.support.watching import waiting
 
 SPEC = Spec(memory=Memory(maxmemory=16 * 2**20))
@@ -102,7 +103,7 @@ def test_healthy_standalone_server_passes(server):
 )
 def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expected):
     with start_server(tmp_path, *WELL, *settings) as server:
-        assert troubles(server.port, spec=SPEC) == expected
+        assert troubles(server.port, spec=SPEC) == without_unavailable(expected)
 
 
 @pytest.mark.parametrize("program", SERVERS)
@@ -112,6 +113,7 @@ def test_known_defect_warns_without_a_guard(tmp_path, program):
         assert troubles(server.port, spec=SPEC) == ({"server.defects": "warn"} if torn else {})
 
 
+@pytest.mark.tier("proc")
 def test_maxmemory_above_host_memory_fails(server):
     memory = int(server.info("memory")["total_system_memory"])
     server.call("CONFIG", "SET", "maxmemory", 2 * memory)
@@ -201,6 +203,7 @@ def test_bounded_queue_and_expiring_cache_pass(server):
 @contextlib.contextmanager
 def files_no_longer_than(server: Server, size: int):
     """Let what the server writes end at `size` bytes: writes fail as on a full disk."""
+    tiers.need("prlimit")
     resource.prlimit(server.process.pid, resource.RLIMIT_FSIZE, (size, resource.RLIM_INFINITY))
     yield
     unlimited = (resource.RLIM_INFINITY, resource.RLIM_INFINITY)

@@ -76,6 +76,7 @@ def passes(script: str, port: int, password: str = PASSWORD) -> bool:
 
 
 @pytest.mark.tier("redis-server")
+@pytest.mark.tier("pod-tools")
 def test_a_replica_is_unready_only_while_it_waits_for_a_live_master(tmp_path):
     delayed = ("--repl-diskless-sync-delay", "600")
     with start_server(tmp_path / "master", *CLOSED, *delayed, ready="-NOAUTH") as master:

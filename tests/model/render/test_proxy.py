@@ -20,7 +20,7 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.failover import Failover
 from tests.support.servers import PATIENCE, wait_until
 
-pytestmark = [pytest.mark.tier("redis-server"), pytest.mark.tier("haproxy")]
+pytestmark = [pytest.mark.tier(name) for name in ("redis-server", "haproxy", "loopback-range")]
 
 SPEC = Spec(topology="sentinel", failover=Failover(8))
 NAME = metadata.master_name(SPEC)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 
 import pytest
@@ -42,7 +43,8 @@ def test_render_is_idempotent(spec):
 def test_checksums_match_sha256sum(spec):
     sturdis("render", "-o", "out")
     sums = "apps/infrastructure/redis/rendered.sha256"
-    checked = subprocess.run(["sha256sum", "--check", "--quiet", sums], cwd="out", check=False)
+    checker = ["sha256sum"] if shutil.which("sha256sum") else ["shasum", "--algorithm", "256"]
+    checked = subprocess.run([*checker, "--check", "--quiet", sums], cwd="out", check=False)
     assert checked.returncode == 0
 
 
