@@ -55,7 +55,7 @@ class Project:
         url = f"http://{LOOPBACK}:{registry.server_port}"
         folders = (
             ROOT / "tests/bullmq/node_modules/yarn/bin",
-            os.path.dirname(tiers.program("node")),  # noqa: PTH120
+            os.path.dirname(shutil.which(tiers.program("node"))),  # noqa: PTH120
             os.defpath,
         )
         self.environ = {

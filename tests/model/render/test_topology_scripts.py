@@ -8,6 +8,7 @@ import pytest
 
 from sturdis.access.local import binaries, ports
 from sturdis.model.render import hand_over, scripts
+from tests import tiers
 from tests.support import shells, start_corpus
 from tests.support.servers import LOOPBACK, start_server
 from tests.support.start_script import code, contents, run, write
@@ -53,6 +54,7 @@ def test_single_server_rejects_a_possibly_stale_volume(state, shell, tmp_path):
 
 def retiring(data: Path, server_port: int, sentinel_port: int) -> subprocess.Popen[str]:
     """Start what the two containers of the second pod do before anything else."""
+    tiers.need("pod-tools")
     parts = (Path(scripts.__path__[0], name) for name in ("topology.sh", "left_over.sh"))
     script = (
         f"set -eu; data={data} parts={data}/appendonlydir master_name=redis.redis POD=redis-1\n"
