@@ -8,7 +8,7 @@ import re
 import pytest
 
 from tests import matrix
-from tests.support.running import sturdis
+from tests.support.running import commands_in, sturdis
 from tests.support.servers import LOOPBACK, leave_free, start_server
 from tests.support.watching import waiting
 
@@ -80,6 +80,46 @@ def test_each_suggested_setting_lets_the_command_run(server, fix):
 
     assert run(server, "queues export --output jobs.jsonl").returncode == 0
     assert "mails" in run(server, "doctor").stdout
+    assert evicted(server) == 0
+
+
+@pytest.mark.parametrize("row", matrix.params(SERVERS))
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random", "volatile-lfu"])
+def test_verify_and_doctor_report_the_policy_of_a_server_that_is_too_full_to_read(
+    row, policy, home
+):
+    draw = random.Random(f"{row} {policy}")  # noqa: S311
+    free = 100_000 if policy == "allkeys-lru" else draw.randrange(100_000, 800_000)
+    with start_server(home / "data", server=row.server) as server:
+        fill(server, policy, free)
+        commands_before = set(server.info("commandstats"))
+        verify = run(server, f"verify --json {draw.choice(('', '--write', '--restart --yes'))}")
+        doctor = run(server, "doctor --json")
+        assert set(server.info("commandstats")) == commands_before
+        assert evicted(server) == 0
+
+    assert verify.returncode == 1
+    checks = {check["id"]: check for check in json.loads(verify.stdout)["checks"]}
+    assert checks["memory.policy"]["verdict"] == "fail"
+    assert policy in checks["memory.policy"]["seen"]
+    assert checks["bullmq.retention"]["verdict"] == "unknown"
+    assert {check["verdict"] for check in checks.values()} <= {"fail", "warn", "unknown"}
+
+    assert doctor.returncode == 1
+    report = json.loads(doctor.stdout)
+    assert {"memory.policy", "memory.used"} <= {finding["id"] for finding in report["findings"]}
+    assert report["unseen"]
+
+
+@pytest.mark.parametrize("line", ["verify", "doctor", "doctor --queue mails"])
+def test_the_only_advice_for_a_server_that_is_too_full_is_to_make_room(server, line):
+    fill(server, "allkeys-lru", 100_000)
+    screen = run(server, line).stdout
+    assert not commands_in(screen)
+    assert "queue named" not in screen
+
+    server.call("CONFIG", "SET", "maxmemory", re.search(r"maxmemory to at least (\w+)", screen)[1])
+    assert "noeviction" in " ".join(commands_in(run(server, line).stdout))
     assert evicted(server) == 0
 
 

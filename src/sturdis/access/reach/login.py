@@ -100,8 +100,10 @@ def _ask(address: Address) -> Identity:
 
 def _eviction_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:
     risk = _histogram_risk(link, info)
+    if risk.refusal:  # even trying CLIENT NO-TOUCH would allocate a histogram
+        return risk
     warnings = (risk.warning, _eviction_order_warning(link, info))
-    return EvictionRisk("\n".join(filter(None, warnings)), risk.refusal)
+    return EvictionRisk("\n".join(filter(None, warnings)))
 
 
 def _histogram_risk(link: Link, info: Mapping[str, str]) -> EvictionRisk:

@@ -27,6 +27,14 @@ FEW_HISTOGRAMS = 12
 """With fewer missing, Sturdis has been here before, and has had no use for the others."""
 
 
+class NearlyFullError(TargetError):
+    """Further commands could make the server evict keys. `info` is what it has reported so far."""
+
+    def __init__(self, what: str, *, why: str, do: str, info: Mapping[str, str]) -> None:
+        super().__init__("target.nearly_full", what, why=why, do=do)
+        self.info = info
+
+
 def may_not_fit(info: Mapping[str, str]) -> bool:
     """Return whether the free memory is so low that new histograms could use it up."""
     limit = number(info, "maxmemory")
@@ -57,11 +65,11 @@ def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRi
     if _can_evict(info) and not number(info, "evicted_keys"):
         policy = info["maxmemory_policy"]
         at_risk = "jobs" if policy.startswith("allkeys") else "the locks of running jobs"
-        refusal = TargetError(
-            "target.nearly_full",
+        refusal = NearlyFullError(
             f"Redis is nearly full, and this command could make it evict {at_risk}",
             why=f"{why}. Its maxmemory-policy is {policy}",
             do=f"{fix}.\nTo accept the risk instead, set {ALLOW_EVICTION_VARIABLE}=1",
+            info=info,
         )
     if missing < FEW_HISTOGRAMS and refusal is None:
         return EvictionRisk()

@@ -14,11 +14,12 @@ from sturdis.access.kubernetes.rights import Right
 from sturdis.access.kubernetes.troubles import DeploymentState, troubles
 from sturdis.access.local import data_folder
 from sturdis.access.reach.server import Reached, enter, locate, reach
+from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError, UsageError
-from sturdis.health.doctor import explain, masters, members
+from sturdis.health.doctor import explain, masters, members, unreadable
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, accept, ids_of, ranked
 from sturdis.health.doctor.facts import NOT_SAMPLED, DeploymentFacts, ServerActivity
-from sturdis.health.doctor.judge import expected, jobs, nodes, refusals, restarts, timeline, vitals
+from sturdis.health.doctor.judge import expected, jobs, nodes, restarts, timeline, vitals
 from sturdis.health.doctor.judge import pod as doctor_pod
 from sturdis.health.doctor.judge import server as doctor_server
 from sturdis.health.doctor.judge.data import DataFiles
@@ -33,7 +34,7 @@ from sturdis.health.verify.masters import merge_reports
 from sturdis.model import ignore as ignoring
 from sturdis.model.bullmq import expectations
 from sturdis.model.commands import PLAIN, Commands
-from sturdis.model.facts import NotVisible, ServerFacts, Unseen, not_searched
+from sturdis.model.facts import NotVisible, ServerFacts, Unseen
 from sturdis.model.manifests import NODE
 from sturdis.model.render import metadata
 from sturdis.model.report import Verdict
@@ -267,15 +268,14 @@ def _diagnose(
         expect = (*spec.expect, *expect)
     try:
         return accept(_examine(enter(located), promised, store, expect, routine), of_up)
-    except TargetError as error:
-        if error.code == "target.quota":
-            refusal, lacking = doctor_server.diagnose_quota(error.why), "commands"
-        elif refusals.TOO_MANY_CLIENTS in error.why:
-            refusal, lacking = refusals.diagnose_full(error.why, located.commands), "a connection"
-        else:
+    except NearlyFullError as error:
+        if routine.repeats:  # `watch` alerts that it cannot monitor the server
             raise
-        unseen = Unseen(f"nothing else could be checked without {lacking}", ("connection",))
-        return Diagnoses(str(located.address), (refusal,), (unseen,), coverage=not_searched(unseen))
+        return accept(unreadable.diagnose_info(located, error), of_up)
+    except TargetError as error:
+        if refusal := unreadable.diagnose_refusal(located, error):
+            return refusal
+        raise
 
 
 def _expecting(spec: Spec, expect: Sequence[str]) -> Spec:

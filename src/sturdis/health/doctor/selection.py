@@ -29,7 +29,9 @@ def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
         return [finding for finding in findings if finding.place not in others]
 
     notes = [note for note in result.notes if note.partition(": ")[0] not in others]
-    notes += (f"no queue named {printable(name)} was found" for name in missing)
+    has_search_failed = not queues and result.coverage is not None and result.coverage.failures
+    if not has_search_failed:
+        notes += (f"no queue named {printable(name)} was found" for name in missing)
     return replace(
         result,
         found=selected(result.found),

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 from sturdis.access.reach.command import call
 from sturdis.access.reach.command import reach_as_released as reach
 from sturdis.access.reach.server import Reached, enter, locate
+from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import AccessError, TargetError
-from sturdis.health.verify import checks, masters, restart
+from sturdis.health.verify import checks, masters, nearly_full, restart
 from sturdis.health.verify.checks.managed import used_up
 from sturdis.health.verify.redis_target import RedisTarget
 from sturdis.health.verify.report import ServerReport
@@ -94,7 +95,10 @@ def verify(
     rules = rules.plus((spec or (located.running.spec if located.running else Spec())).ignore)
     spec = None if spec and specs.only_ignores(spec) else spec
     check = partial(_check_server, spec, url, agree, read_only=read_only, write=write)
-    report = _enter_and_check(located, check, announce if changes else None)
+    try:
+        report = _enter_and_check(located, check, announce if changes else None)
+    except NearlyFullError as error:
+        report = nearly_full.check_info(located, error, restart_requested=agree is not None)
     return replace(report.accepting(rules), origin=located.origin)
 
 

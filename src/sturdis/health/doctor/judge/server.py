@@ -183,13 +183,16 @@ def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
     for check, finding in _findings(spec, facts):
         if check.id == "memory.policy" and is_cache(facts):
             continue
-        severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
-        if severity is not None and not server_errors.is_repeat(finding):
-            for part in finding.parts or (finding,):
-                diagnosis = Diagnosis(
-                    check.id, severity, part.problem, part.seen, part.why, part.do
-                )
-                yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
+        yield from diagnose_check(check, finding)
+
+
+def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
+    """Yield the problems that doctor reports for the result of a `verify` check."""
+    severity = {Verdict.FAIL: check.fail, Verdict.WARN: check.warn}.get(finding.verdict)
+    if severity is not None and not server_errors.is_repeat(finding):
+        for part in finding.parts or (finding,):
+            diagnosis = Diagnosis(check.id, severity, part.problem, part.seen, part.why, part.do)
+            yield replace(diagnosis, queue=part.queue, prefix=part.prefix, db=part.db)
 
 
 def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:

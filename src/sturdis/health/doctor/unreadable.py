@@ -1,0 +1,41 @@
+"""Doctor's result for a server that answers, but is at a limit that prevents reading it."""
+
+from sturdis.access.redis.histograms import NearlyFullError
+from sturdis.errors import TargetError
+from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis, ranked
+from sturdis.health.doctor.judge import refusals
+from sturdis.health.doctor.judge.server import diagnose_check, diagnose_quota
+from sturdis.health.verify.checks import CHECKS
+from sturdis.health.verify.nearly_full import NOT_READ, check_info
+from sturdis.model.facts import Unseen, not_searched
+from sturdis.model.target import ResolvedTarget
+
+
+def diagnose_refusal(target: ResolvedTarget, error: TargetError) -> Diagnoses | None:
+    """Return the result for an exhausted command quota or connection limit, and otherwise None."""
+    if error.code == "target.quota":
+        problem = diagnose_quota(error.why)
+        lacking = "commands"
+    elif refusals.TOO_MANY_CLIENTS in error.why:
+        problem = refusals.diagnose_full(error.why, target.commands)
+        lacking = "a connection"
+    else:
+        return None
+    gap = Unseen(f"nothing else could be checked without {lacking}", ("connection",))
+    return Diagnoses(str(target.address), (problem,), (gap,), coverage=not_searched(gap))
+
+
+def diagnose_info(target: ResolvedTarget, error: NearlyFullError) -> Diagnoses:
+    """Return the problems that INFO shows, and report everything else as not checked."""
+    report = check_info(target, error)
+    checks_by_id = {check.id: check for check in CHECKS}
+    problems: list[Diagnosis] = []
+    for finding in report.findings:
+        problems += diagnose_check(checks_by_id[finding.check], finding)
+    return Diagnoses(
+        target=report.target,
+        found=ranked(problems),
+        unseen=(Unseen(NOT_READ.reason, ("server",)),),
+        coverage=report.coverage,
+        commands=target.commands,
+    )
