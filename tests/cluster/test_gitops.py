@@ -101,7 +101,8 @@ def test_optional_features_cause_no_drift(controllers, cluster, tmp_path):
 @pytest.mark.parametrize("environment", SIZES)
 def test_argo_cd_deployment_passes_verify(environment, environments):
     one = environments[environment]
-    assert one.deployed.verify(*one.chosen).not_passed == {"access": "warn"}
+    report = one.deployed.verify(*one.chosen)
+    assert report.not_passed == {"access": "warn"}, "\n".join(map(report.seen, report.not_passed))
     if environment == "prod":
         assert one.deployed.verify().not_passed == {"access": "warn"}
 

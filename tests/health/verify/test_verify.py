@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -109,9 +110,26 @@ def test_uses_the_spec_of_the_running_up(tmp_path):
 def test_hanging_job_is_reported_and_cleaned_up(tmp_path):
     with start_server(tmp_path) as server:
         server.call("CLIENT", "PAUSE", 7000, "WRITE")
-        seen = bullmq_job.run(Address("127.0.0.1", server.port), "sturdis:verify:test")
+        seen = bullmq_job.run(Address("127.0.0.1", server.port), "sturdis:verify:test", seconds=5)
         assert seen == Refused("the job did not complete within 5s")
         wait_until(lambda: server.call("DBSIZE") == 0, "an empty server")
+
+
+class SlowRoute(TcpProxy):
+    """A stand-in for port forwarding through an overloaded API server."""
+
+    def asks(self, _sent):
+        time.sleep(0.8)
+
+
+@pytest.mark.slow
+@pytest.mark.tier("embedded")
+def test_a_slow_route_does_not_fail_the_test_job(tmp_path):
+    with start_server(tmp_path) as server, SlowRoute(server.port) as route:
+        job = bullmq_job.run(Address("127.0.0.1", route.port), "sturdis:verify:test")
+        assert not isinstance(job, Refused)
+        assert job.state == "completed"
+        assert server.call("DBSIZE") == 0
 
 
 @pytest.mark.slow

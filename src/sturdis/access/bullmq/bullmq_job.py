@@ -28,8 +28,12 @@ QUEUE = "probe"
 JOB_ID = "job"
 """Fixed, so that the job can be removed even if the reply to its add is lost."""
 
-JOB_SECONDS = 5.0
-"""Longest wait for the job to complete; a local one takes about 10 ms."""
+JOB_SECONDS = 30.0
+"""Longest wait for each step of the job. A local job takes about 10 ms.
+
+A step opens connections and takes up to ten round trips, possibly through a busy Kubernetes API
+server. A slow route must not count as a server that cannot run jobs.
+"""
 
 REPLY_SECONDS = 12.0
 """Longest wait for one reply: a worker blocks for up to 10 s on an empty queue."""
