@@ -15,12 +15,9 @@ from sturdis.cli.shared.output import Output
 from sturdis.cli.shared.progress import show_copying, spinner
 from sturdis.errors import OK, UsageError
 from sturdis.text.invocation import sturdis
-from sturdis.text.logs import Logger
 
 if TYPE_CHECKING:
     from sturdis.deploy.up.deployment import UpRequest
-
-logger = Logger(__name__)
 
 PORT = click.IntRange(0, 65535)
 
@@ -233,7 +230,6 @@ def _detached(output: Output, page: int | None) -> int:
 
     with spinner("Starting Redis"):
         started = background.start([*_typed_options(), *(["--json"] if output.json else [])])
-    logger.debug("the background process logs to %s", background.log_file())
     if isinstance(started, background.NotStarted):
         output.text(started.printed, err=not output.json)
         return started.status

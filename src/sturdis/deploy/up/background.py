@@ -5,9 +5,11 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
+from typing import BinaryIO
 
 from msgspec import Struct
 
+from sturdis.access import system
 from sturdis.access.local import clock, running
 from sturdis.access.local.process import RUN_MODULE
 from sturdis.access.local.running import UpProcess
@@ -19,6 +21,9 @@ from sturdis.model import replies
 from sturdis.model import target as aims
 from sturdis.model.target import TargetRequest, UpServer
 from sturdis.text.invocation import COMMAND, sturdis
+from sturdis.text.logs import Logger
+
+logger = Logger(__name__)
 
 EVERY = 0.05
 """Poll interval in seconds while a process starts or stops."""
@@ -35,12 +40,33 @@ class NotStarted(Struct, frozen=True):
 
 
 def log_file() -> Path:
-    """Return the file that each `up` in the background appends its messages to.
+    """Return the file that a background server logs to, unless another one is using it.
 
     Raises:
         OSError: There is no folder for it.
     """
     return running.state_folder() / "up.log"
+
+
+def _open_own_log() -> BinaryIO:
+    """Open and lock the first log file that no other background server is using.
+
+    A failed start prints its log, which must not contain another server's messages. The server
+    inherits the lock with its standard output, and holds it until it exits.
+    """
+    path = log_file()
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    number = 1
+    while True:
+        log = path.open("ab")
+        try:
+            system.lock(log.fileno())
+        except BlockingIOError:
+            log.close()
+            number += 1
+            path = path.with_name(f"up-{number}.log")
+        else:
+            return log
 
 
 def start(words: Sequence[str]) -> UpServer | NotStarted:
@@ -53,9 +79,7 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
         OutputError: `output.file`: its messages cannot be kept.
     """
     try:
-        path = log_file()
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        log = path.open("ab")
+        log = _open_own_log()
     except OSError as error:
         raise OutputError(
             "output.file",
@@ -63,8 +87,9 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             why=f"{error.filename}: {error.strerror}",
             do="run the same command without -d, to start the server in the foreground",
         ) from error
+    logger.debug("the background process logs to %s", log.name)
     with log:
-        log_offset = log.tell()
+        log_offset = log.seek(0, os.SEEK_END)
         command = [*RUN_MODULE, "sturdis", "up", *words]
         process = subprocess.Popen(
             command,
@@ -74,13 +99,13 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             start_new_session=True,
             env={**os.environ, COMMAND: sturdis()},  # its errors are shown to this user
         )
-    started = None
-    try:
-        started = _when_ready(process, path, log_offset)
-    finally:
-        if started is None:  # interrupted
-            process.terminate()
-            process.wait()
+        started = None
+        try:
+            started = _when_ready(process, Path(log.name), log_offset)
+        finally:
+            if started is None:  # interrupted
+                process.terminate()
+                process.wait()
     return started
 
 
