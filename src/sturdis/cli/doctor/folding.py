@@ -9,7 +9,7 @@ from sturdis.health.doctor.diagnosis import Diagnosis
 from sturdis.health.doctor.judge.advice import steps
 from sturdis.health.doctor.problems import Fold, Problem
 from sturdis.model.precautions import BRING_BACK, RESTORE_FIRST, SAVE
-from sturdis.text.pasteable import COMMAND_INDENT, advice_steps
+from sturdis.text.pasteable import COMMAND_INDENT, advice_steps, as_text
 from sturdis.text.units import capitalized, counted, listed
 
 QUEUES_SHOWN = 10
@@ -126,7 +126,7 @@ def notes_text(notes: Iterable[tuple[str, str]], answer: Answer) -> str:
     for place, note in dict.fromkeys(notes):
         # Notes of one kind differ in their numbers, and in the names and ids that follow.
         shape = " ".join(re.sub(r"\S*\d\S*", "", note).split()[:6]) if place else note
-        by_shape.setdefault(shape, {}).setdefault(note, []).append(answer.name(place))
+        by_shape.setdefault(shape, {}).setdefault(note, []).append(as_text(answer.name(place)))
     items: list[tuple[str, str]] = []
     for by_text in by_shape.values():
         entries = list(by_text.items())
