@@ -23,6 +23,9 @@ from sturdis.text.units import counted, lasting, lasting_precisely
 WATCH_SECONDS = 6
 """How long connections are polled in total if a worker may be restarting."""
 
+MAX_WATCH_SECONDS = 15
+"""The same limit once a short-lived worker has left: its restart may take several seconds."""
+
 SHORT_LIFE_SECONDS = 60
 """A worker that was connected for longer than this before it left is not in a crash loop."""
 
@@ -74,12 +77,16 @@ def is_looping(queue: QueueSamples, activity: ServerActivity) -> bool:
     return not activity.repeats and any(_signs(queue, activity))
 
 
-def needs_more_time(activity: ServerActivity) -> bool:
+def needs_more_time(activity: ServerActivity, polled_seconds: float = 0) -> bool:
     """Return whether polling the connections for longer could reveal a crash loop."""
     for queue in activity.seen_queues:
+        if not _is_harmed(queue):
+            continue
         lives = len(short_lives(queue, activity))
+        if lives == 1 and polled_seconds < MAX_WATCH_SECONDS:
+            return True
         was_there = queue.standstill.checked is not None and not activity.workers_of(queue.queue)
-        if _is_harmed(queue) and (lives == 1 or (was_there and not lives)):
+        if was_there and not lives and polled_seconds < WATCH_SECONDS:
             return True
     return False
 

@@ -64,17 +64,25 @@ def _first_and_last(ages: Sequence[float], noun: str) -> Iterator[tuple[float, s
 
 
 def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
-    """Return whether the only worker kept completing jobs while it lost the lock of another.
+    """Return whether the only worker kept completing jobs while it lost the locks of others.
 
     Its event loop was then not blocked. With several workers, the completions may be another's.
     """
-    history, workers = queue.history or History(), activity.workers_of(queue.queue)
+    history = queue.history or History()
+    workers = activity.workers_of(queue.queue)
     events = history.all_events or history.events
-    if len(workers) != 1 or not (period := _last_lock_loss(queue)) or not events:
+    if len(workers) != 1 or not events:
         return False
-    start, end = period
-    if start > min(events[0].age, workers[0].age or 0):
-        return False
+    observed_seconds = min(events[0].age, workers[0].age or 0)
+    periods = [(start, end) for start, end in _find_lock_losses(queue) if start <= observed_seconds]
+    steady_count = sum(_is_steady(history, start, end) for start, end in periods)
+    # One pause of the whole machine must not outweigh the locks that were lost without a pause.
+    return steady_count > 0 and 2 * steady_count >= len(periods)
+
+
+def _is_steady(history: History, start: float, end: float) -> bool:
+    """Return whether jobs completed between two ages without a pause that could lose a lock."""
+    events = history.all_events or history.events
     completions = (event.age for event in events if event.kind == "completed")
     marks = sorted((start, end, *(age for age in completions if end < age < start)))
     longest_pause = max(older - newer for newer, older in pairwise(marks))
@@ -83,15 +91,17 @@ def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
     return longest_pause < max((start - end) / MIN_LOCKS_PER_STALL, *locks, 0) / 2
 
 
-def _last_lock_loss(queue: QueueSamples) -> tuple[float, float] | None:
-    """Return the ages of the start of the last job that lost its lock, and of that discovery."""
+def _find_lock_losses(queue: QueueSamples) -> list[tuple[float, float]]:
+    """Return, for each job that lost its lock, the ages of its start and of that discovery."""
     history = queue.history or History()
     started: dict[str, float] = {}
-    period = None
+    periods = []
     for event in history.all_events or history.events:
         if event.kind == "active":
             started[event.job] = event.age
         elif event.kind == "stalled" and event.job in started:
-            period = started[event.job], event.age
+            periods.append((started[event.job], event.age))
     unlocked = [started[job] for job in queue.after.unlocked if job in started]
-    return period or ((min(unlocked), 0.0) if unlocked else None)
+    if unlocked and not periods:
+        return [(min(unlocked), 0.0)]
+    return periods

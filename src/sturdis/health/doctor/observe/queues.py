@@ -84,11 +84,14 @@ COMPARISONS = 2_000_000
 CHECKED = Budget(seconds=3, keys=20_000)
 """Time and keys that `doctor` spends on `queues check`."""
 
+CHECKED_IF_SMALL = replace(CHECKED, seconds=20)
+"""The budget on a small server, where a slow connection must not leave quiet queues unchecked."""
+
 CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
 """The smaller budget for `queues check` in a round of `watch`."""
 
 SMALL_SERVER = 5_000
-"""On a server with at most this many keys, `watch` checks all keys instead of a sample."""
+"""On a server with at most this many keys, all keys are checked instead of a sample."""
 
 CHECKED_FULLY = Budget(seconds=15)
 
@@ -140,9 +143,9 @@ def check_sample(
     if names is not None and not names:
         return KeyCheck(gaps=["no keys were checked"]), shares
     is_measured = names is None and can_measure(link)
-    budget = CHECKED
+    is_small = found.coverage.keys <= SMALL_SERVER
+    budget = CHECKED_IF_SMALL if is_small else CHECKED
     if routine and routine.repeats:
-        is_small = found.coverage.keys <= SMALL_SERVER
         budget = replace(CHECKED_AGAIN, keys=CHECKED.keys) if is_small else CHECKED_AGAIN
     if routine and routine.checks_all_keys:
         budget = CHECKED_FULLY

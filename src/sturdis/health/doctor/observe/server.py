@@ -70,8 +70,11 @@ def watch_server(
         AccessError: The server refuses the credentials.
     """
     routine = routine or Routine(repeats=False)
+    life_seconds = LINK_SECONDS
+    if not routine.repeats:  # a single run may check keys for longer
+        life_seconds += observe_queues.CHECKED_IF_SMALL.seconds
     try:
-        with Link(address, life_seconds=LINK_SECONDS) as link:
+        with Link(address, life_seconds=life_seconds) as link:
             activity = _sample(link, _Pause(link, seconds, turns), routine)
     except TargetError as error:
         return Unseen(f"{error.what}: {error.why}")
@@ -126,6 +129,9 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
     after, latest = (counters(link), clients()) if pause.has_waited else (before, earlier)
     took = time.monotonic() - began
     has_time = took < LINK_SECONDS / 2
+    # Both samples may fall into the gap between two connections of a reconnecting worker.
+    if not isinstance(earlier, Unseen):
+        earlier = [*earlier, *pause.departed_clients]
     activity = ServerActivity(
         seconds=took,
         before=before,
@@ -169,12 +175,18 @@ class _Pause:
             look = partial(list_clients, self._link)
             self._departure_log = observe_activity.DepartureLog(clients, look)
 
+    @property
+    def departed_clients(self) -> list[Client]:
+        """The named connections that were seen to close."""
+        departures = self._departure_log.departures() if self._departure_log else ()
+        return [departure.client for departure in departures]
+
     def with_departures(self, activity: ServerActivity) -> ServerActivity:
         """Add the closed connections. Poll a little longer if a worker may be restarting."""
         if (log := self._departure_log) is None:
             return activity
         activity = replace(activity, departures=log.departures())
-        while log.seconds < crashes.WATCH_SECONDS and crashes.needs_more_time(activity):
+        while crashes.needs_more_time(activity, log.seconds):
             clock.sleep(DISK_SECONDS)
             log.poll()
             activity = replace(activity, departures=log.departures())
