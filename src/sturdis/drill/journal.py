@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from sturdis.access.local import files, signals
-from sturdis.access.local.process import Adopted
+from sturdis.access.local.process import Adopted, process_state
 from sturdis.access.redis.client import Link
 from sturdis.drill import undo as steps
 from sturdis.drill.undo import Step, StepNoted, StepUndone
@@ -88,6 +88,8 @@ def started(pid: int) -> str:
     them in a container without an init.
     """
     if sys.platform != "linux":
+        if process_state(pid) in ENDED:
+            return ""
         command = ["ps", "-o", "lstart=", "-p", str(pid)]
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
     fields = stat(pid)

@@ -178,6 +178,7 @@ def judged(url: str, check: str) -> dict[str, str]:
 
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_advised_policy_change_persists(tmp_path):
     evicting = Kind(conf="appendonly yes\nmaxmemory 64mb\nmaxmemory-policy allkeys-lru\n")
     port = ports.free_port()
@@ -220,6 +221,7 @@ def test_data_survives_a_start_command_that_disables_aof(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_warns_before_an_empty_server_overwrites_its_snapshot(tmp_path):
     port = ports.free_port()
     with started(KINDS["stock"], tmp_path, port) as server:
@@ -278,6 +280,7 @@ def test_reset_statistics_raise_no_finding(tmp_path):
 
 
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_unwritable_config_file_is_left_to_the_user(tmp_path):
     with started(KINDS["file"], tmp_path, ports.free_port()) as server:
         fill(server)
@@ -291,6 +294,7 @@ def test_unwritable_config_file_is_left_to_the_user(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
     shared, own = tmp_path / "shared", tmp_path / "own"
     shared.mkdir()
@@ -318,6 +322,7 @@ def test_advice_is_safe_for_two_servers_in_one_folder(tmp_path):
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
 @pytest.mark.parametrize("how", ["the same file", "included"])
+@pytest.mark.tier("proc")
 def test_shared_config_file_is_not_rewritten(tmp_path, how):
     conf, others = "appendonly no\n", tmp_path / "others"
     others.mkdir()
@@ -339,6 +344,7 @@ def test_shared_config_file_is_not_rewritten(tmp_path, how):
 
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_shared_folder_with_separate_files_is_healthy(tmp_path):
     named = Kind(("--dbfilename", "other.rdb", "--appendfilename", "other.aof"))
     with (
@@ -355,6 +361,7 @@ def test_shared_folder_with_separate_files_is_healthy(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.tier(STOCK.tier)
+@pytest.mark.tier("proc")
 def test_an_append_only_file_that_is_off_is_not_shared(tmp_path):
     with (
         started(KINDS["stock"], tmp_path, ports.free_port()) as server,
@@ -404,6 +411,7 @@ def test_advice_does_not_let_a_harmless_cache_fill_the_server(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_reversed", [False, True])
+@pytest.mark.tier("proc")
 def test_full_cache_accepts_writes_after_advice_in_any_order(is_reversed, tmp_path):
     evicting = ("--maxmemory", "4mb", "--maxmemory-policy", "allkeys-lru", "--appendonly", "yes")
     with start_server(tmp_path / "data", *evicting) as server:

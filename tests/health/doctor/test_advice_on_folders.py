@@ -71,6 +71,7 @@ def end(server: Server) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_advice_saves_in_memory_data_first(tmp_path):
     data = tmp_path / "my data"
     with start_server(data) as server:
@@ -93,6 +94,7 @@ def test_advice_saves_in_memory_data_first(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_a_server_that_started_empty_does_not_replace_the_snapshot(tmp_path):
     data = tmp_path / "data"
     with start_server(tmp_path / "other") as server:
@@ -200,6 +202,7 @@ def test_converts_the_newer_of_two_files(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_enabling_aof_keeps_an_unloaded_one(tmp_path):
     data = tmp_path / "data"
     with start_server(data, *AOF) as server:
@@ -232,6 +235,7 @@ def forgotten(data: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_link", [False, True])
+@pytest.mark.tier("proc")
 def test_replaced_file_is_always_backed_up(tmp_path, is_link):
     data = tmp_path / "data"
     forgotten(data)
@@ -252,6 +256,7 @@ def test_replaced_file_is_always_backed_up(tmp_path, is_link):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_unreadable_folder_is_not_empty(tmp_path):
     data = tmp_path / "data"
     forgotten(data)
@@ -285,6 +290,7 @@ def test_unreadable_snapshot_is_not_called_loaded(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_advised_snapshot_preserves_the_existing_one(tmp_path):
     with start_server(tmp_path / "other") as server:
         fill(server, "good", 20)

@@ -33,6 +33,7 @@ def begun(server: Server) -> subprocess.Popen[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_ctrl_c_disables_aof_again(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
@@ -44,6 +45,7 @@ def test_ctrl_c_disables_aof_again(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.tier("proc")
 def test_kill_while_enabling_aof_keeps_data(tmp_path):
     with start_server(tmp_path / "data", *SLOWLY) as server:
         fill(server)
@@ -55,6 +57,8 @@ def test_kill_while_enabling_aof_keeps_data(tmp_path):
         assert server.call("DBSIZE") == KEYS
 
 
+@pytest.mark.tier("proc")
+@pytest.mark.tier("prlimit")
 def test_unwritable_aof_is_disabled_again(tmp_path):
     ignoring = ("sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh")
     plain = ("--aof-use-rdb-preamble", "no")  # a snapshot is compressed, and fits
@@ -82,6 +86,7 @@ def test_skips_folder_that_the_server_sees_differently(tmp_path):
         assert persistence(server, "aof_enabled") == "0"
 
 
+@pytest.mark.tier("proc")
 def test_the_configuration_file_is_left_as_it_is(tmp_path):
     """Another server may read it, which is stopped now, and would start empty."""
     conf = tmp_path / "redis.conf"

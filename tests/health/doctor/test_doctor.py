@@ -178,6 +178,7 @@ def test_reports_currently_slow_disk(tmp_path):
         assert "an fsync was running in" in told(found, "disk.slow").seen
 
 
+@pytest.mark.tier("proc")
 def test_any_server_that_runs_on_a_folder_is_noticed(server, tmp_path):
     found, _hidden = find_server(tmp_path / "data")
     assert found == FolderServer(server.process.pid, url_of(server), has_file=True, keys=0)

@@ -17,6 +17,7 @@ from tests.support.servers import start_server
 
 
 @pytest.mark.tier("embedded")
+@pytest.mark.tier("proc")
 def test_changes_to_redis_url_server_are_announced_and_logged(tmp_path):
     with start_server(tmp_path) as server:
         url = url_of(server)

@@ -135,7 +135,7 @@ class Adopted:
     def _poll_for_exit(self, pid: int, timeout: float | None) -> bool:
         seconds = math.inf if timeout is None else timeout
         return clock.wait_for(
-            lambda: not alive(pid) or _is_zombie(pid), seconds, every=LOOK_SECONDS
+            lambda: not alive(pid) or process_state(pid) == "Z", seconds, every=LOOK_SECONDS
         )
 
     def _send(self, number: signal.Signals) -> None:
@@ -156,12 +156,17 @@ def cpu_ticks(pid: int) -> int | None:
     return sum(map(int, fields[CPU_FIELDS]))
 
 
-def _is_zombie(pid: int) -> bool:
-    """Return whether a process has ended and was not reaped, where /proc shows that."""
+def process_state(pid: int) -> str:
+    """Return the state of a process, such as T (stopped) or Z (zombie); empty if it is unknown."""
     try:
-        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].startswith(b"Z")
+        if sys.platform == "linux":
+            status = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2]
+        else:
+            command = ["ps", "-o", "stat=", "-p", str(pid)]
+            status = subprocess.run(command, capture_output=True, check=False).stdout
     except OSError:
-        return False
+        return ""
+    return status.strip()[:1].decode()
 
 
 if sys.platform == "linux":

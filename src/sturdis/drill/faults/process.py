@@ -7,7 +7,8 @@ from pathlib import Path
 
 from sturdis.access.local import data_folder
 from sturdis.access.local.clock import wait_for
-from sturdis.drill import fault_options, journal
+from sturdis.access.local.process import process_state
+from sturdis.drill import fault_options
 from sturdis.drill.events import Event, Killed
 from sturdis.drill.fault_options import Moment
 from sturdis.drill.faults.rig_fault import RigFault, require, temporary_files
@@ -157,4 +158,4 @@ class StopFault(RigFault):
         return ()
 
     def _is_stopped(self) -> bool:
-        return journal.stat(self.rig.pid)[:1] == ["T"]
+        return process_state(self.rig.pid) == "T"
