@@ -1,9 +1,8 @@
 """Getting programs that Debian has no package of into the cache.
 
-Where micromamba is on PATH, Kubernetes, CoreDNS and Helm come from conda-forge, in seconds. The
-rest, and without it all, is built from the Go modules in tests/cluster/modules. One of them has all
-that can share versions, so that a library is compiled once; kube-score needs older ones, Helm newer
-ones.
+If micromamba is on PATH, Kubernetes, CoreDNS, Argo CD and Helm come from conda-forge, in seconds.
+Everything else is built from the Go modules in tests/cluster/modules. Programs that can share
+library versions are in one module, so that each library is compiled once.
 """
 
 import os
@@ -42,6 +41,8 @@ class Kit:
     """Packages of conda-forge that have programs of the kit, too."""
     compiler: str = ""
     """Flags of Go's compiler."""
+    aliases: Mapping[str, str] = field(default_factory=dict)
+    """Maps a program to the packaged binary that acts as that program when run under its name."""
 
     @cached_property
     def key(self) -> str:
@@ -97,9 +98,11 @@ GITOPS = Kit(
             "manifests/base/config/argocd-secret.yaml",
         ),
     },
+    packages=("argocd-cli=3.3.6",),
     compiler=UNOPTIMISED,
+    aliases={"argocd-application-controller": "argocd", "argocd-repo-server": "argocd"},
 )
-"""Argo CD and Prometheus' operator take minutes more, so only who asks for them builds them."""
+"""Prometheus' operator takes minutes to build, so this kit is installed only on request."""
 
 SCORES = Kit(
     "scores",
@@ -159,12 +162,15 @@ def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str
         processes.run(*command, "--channel", "conda-forge", *kit.packages)
     except MachineError as error:
         say(f"built from source instead: {error}")
-    found = [name for name in programs if (prefix / "bin" / name).exists()]
-    for name in found:
-        (prefix / "bin" / name).rename(target / name)
+    installed = []
+    for name in missing(kit, *programs):
+        binary = prefix / "bin" / kit.aliases.get(name, name)
+        if binary.exists():
+            (target / name).hardlink_to(binary)
+            installed.append(name)
     shutil.rmtree(prefix, ignore_errors=True)
-    if found:
-        say(f"installed {', '.join(found)}")
+    if installed:
+        say(f"installed {', '.join(installed)}")
 
 
 def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None:
