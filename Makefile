@@ -2,19 +2,22 @@
 RUN := .venv/bin
 ARGS ?=
 TESTS ?=
+ALL ?=
 # A group of tests, by default a file, runs in one process; tests/conftest.py orders the groups.
 PARALLEL := --dist loadgroup --no-loadscope-reorder
 LOCAL := --ignore=tests/cluster --ignore=tests/npm --ignore=tests/site
 
 # Two installs into one .venv would meet.
 .NOTPARALLEL:
-.PHONY: help up render npm test-npm test test-all tiers check lint format docs site test-site bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up render npm test-npm test test-all test-setup coverage tiers check lint format docs site test-site bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
 	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
 	@echo "make render   render apps/sturdis.yaml into apps/infrastructure, for this clone's origin"
 	@echo "make test     run the quick tests, and each command's main job (TESTS=path: only those)"
 	@echo "make test-all run the slow tests, too (THOROUGH=1: and the exhaustive ones)"
+	@echo "make test-setup only install what make test needs"
+	@echo "make coverage run the quick tests with branch coverage (ALL=1: the slow tests too)"
 	@echo "make tiers    say what this machine lacks for some tests, and how to get it"
 	@echo "make check    format check, ruff, mypy on the source, import-linter, then make test"
 	@echo "make lint     what make check does before the tests"
@@ -41,11 +44,8 @@ help:
 	@echo "make cluster-build   only build its binaries"
 	@echo "make cluster-images  only make the tests' images, and print their paths"
 
-.venv/runtime.stamp: requirements/runtime.txt requirements/build.txt pyproject.toml
-	@scripts/venv runtime
-
-.venv/dev.stamp: requirements/dev.txt requirements/build.txt pyproject.toml
-	@scripts/venv dev
+.venv/runtime.stamp .venv/test.stamp .venv/dev.stamp: .venv/%.stamp: requirements/%.txt requirements/build.txt pyproject.toml
+	@scripts/venv $*
 
 %/node_modules/.stamp: %/package-lock.json
 	@scripts/node-packages $*
@@ -57,14 +57,33 @@ up: .venv/runtime.stamp
 render: .venv/runtime.stamp
 	@$(RUN)/sturdis render --spec apps/sturdis.yaml $(ARGS)
 
-# Compiled code is kept: many tests start another Python. In a new clone each test process would compile it all.
-.venv/compiled.stamp: .venv/dev.stamp
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest --collect-only $(LOCAL) $(TESTS) > /dev/null 2>&1; touch $@
+# Tests write bytecode even where that is turned off, because many of them start another Python.
+TEST_PYTHON := PYTHONDONTWRITEBYTECODE= $(RUN)/python
+PYTEST := -m pytest $(PARALLEL) -n auto $(LOCAL)
 
-test test-all: .venv/compiled.stamp $(addsuffix /node_modules/.stamp,examples/bullmq examples/testing tests/bullmq)
-	@PYTHONDONTWRITEBYTECODE= $(RUN)/python -m pytest $(PARALLEL) -n auto $(LOCAL) $(if $(filter test,$@),--quick) $(TESTS) $(ARGS)
+# In a new clone, each test process would otherwise compile every test file.
+.venv/compiled.stamp: .venv/test.stamp
+	@$(if $(TESTS),,$(TEST_PYTHON) -m tests.precompile; touch $@)
 
-tiers: .venv/dev.stamp
+# npm and pip run at the same time. Each needs only one core.
+test-setup:
+	@$(MAKE) -s examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp & \
+	  $(MAKE) -s .venv/compiled.stamp; status=$$?; wait; exit $$status
+
+# A test that is selected by name runs even if it is slow, and may then need the other tools.
+test: $(if $(findstring ::,$(TESTS))$(filter -k,$(ARGS)),.venv/dev.stamp) test-setup
+	@$(TEST_PYTHON) $(PYTEST) --quick $(TESTS) $(ARGS)
+
+test-all: .venv/dev.stamp test-setup examples/testing/node_modules/.stamp
+	@$(TEST_PYTHON) $(PYTEST) $(TESTS) $(ARGS)
+
+# The report is printed even if a test fails.
+coverage: .venv/dev.stamp test-setup $(if $(ALL),examples/testing/node_modules/.stamp)
+	@rm -rf dist/coverage
+	@$(TEST_PYTHON) -m coverage run $(PYTEST) $(if $(ALL),,--quick) $(TESTS) $(ARGS); status=$$?; \
+	  $(RUN)/coverage combine --quiet && $(RUN)/coverage report && exit $$status
+
+tiers: .venv/test.stamp
 	@$(RUN)/python -m tests.tiers
 
 # A cluster of four nodes from Go modules; docs/cluster-tier.md.

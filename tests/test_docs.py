@@ -15,6 +15,9 @@ from sturdis.health.verify import checks
 from tests import documents, tiers
 from tests.documents import ROOT
 
+QUICK_PAGES = (ROOT / "README.md", documents.TUTORIAL, ROOT / "docs/migrate.md")
+"""The pages that `make test` runs. The other tests of a whole migration need optional servers."""
+
 
 def with_marks(path: Path):
     """Let each document run in a process of its own; those on the usual ports follow each other."""
@@ -22,6 +25,8 @@ def with_marks(path: Path):
     marks = [pytest.mark.xdist_group(name)]
     if documents.needs_usual_ports(path):
         marks = [pytest.mark.xdist_group("usual ports"), pytest.mark.tier("usual-ports")]
+    if path not in QUICK_PAGES:
+        marks.append(pytest.mark.slow)
     return pytest.param(path, id=name, marks=marks)
 
 

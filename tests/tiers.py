@@ -206,7 +206,7 @@ def browser() -> str | None:
 
 def _browser() -> str:
     if importlib.util.find_spec("playwright") is None:
-        return "Playwright is not installed (it is locked for Python 3.14 and older)"
+        return "Playwright is not installed (make test-all installs it, up to Python 3.14)"
     return "" if browser() else "no Chromium on PATH (apt install chromium-headless-shell)"
 
 

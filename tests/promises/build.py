@@ -14,7 +14,7 @@ FREE_PORTS = ("--port", "0", "--metrics-port", "0")
 
 EMBEDDED = ("--server", "embedded")
 
-INHERITED = ("PATH", "LANG", "TMPDIR", "PYTHONPYCACHEPREFIX")
+INHERITED = ("PATH", "LANG", "TMPDIR", "PYTHONPYCACHEPREFIX", "COVERAGE_PROCESS_CONFIG")
 
 
 class Build:
