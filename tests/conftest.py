@@ -12,6 +12,7 @@ from typing import Any
 import hypothesis
 import pytest
 import trustme
+from hypothesis.internal.conjecture import providers
 
 from sturdis.__main__ import FEW_COLLECTIONS
 from tests import tiers
@@ -33,6 +34,10 @@ gc.disable()
 hypothesis.settings.register_profile("sturdis", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("sturdis")
 
+# Hypothesis also draws constants from every module that a process has imported. Examples would then
+# depend on which tests ran before, and parsing those modules takes seconds. There is no setting.
+providers.is_local_module_file = lambda _path: False
+
 PROCESSES_A_CORE = 3
 
 LONG = tuple(
@@ -45,7 +50,7 @@ LONG = tuple(
         "health/verify/test_verify.py", "health/verify/test_sentinel.py",
         "health/verify/test_targets.py", "drill/test_kill9.py", "data/repair/test_corpus.py",
         "access/redis/test_releases.py", "access/reach/test_targets.py", "test_accounting.py",
-        "test_docs.py", "promises/",
+        "test_docs.py", "promises/", "health/watch/test_weeks.py", "test_reading_harms_nothing.py",
         "cluster/drills/", "cluster/test_archive.py", "cluster/test_doctor.py",
         "cluster/test_migrate.py", "cluster/test_node_failure.py", "cluster/test_rights.py",
         "cluster/test_sentinel.py", "cluster/test_verify.py",

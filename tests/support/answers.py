@@ -2,7 +2,7 @@
 
 import random
 import re
-from functools import cache
+from functools import cache, lru_cache
 
 from msgspec.structs import replace
 
@@ -67,6 +67,7 @@ def _require_text(screen: str, *texts: str) -> None:
         assert _words(line) in words, (line, screen)
 
 
+@lru_cache(maxsize=64)  # each screen is searched for hundreds of texts
 def _words(text: str) -> str:
     return " ".join(re.findall(r"\w+", text.lower()))
 

@@ -4,7 +4,6 @@ import asyncio
 import os
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 from bullmq import Queue
@@ -12,6 +11,7 @@ from bullmq import Queue
 from sturdis.health.doctor import run
 from sturdis.health.doctor.diagnosis import Diagnoses, Diagnosis
 from sturdis.text.pasteable import advice_lines
+from tests.support import preloaded
 from tests.support.answers import require_properties
 from tests.support.faults import url_of
 from tests.support.servers import Server
@@ -51,7 +51,7 @@ def advised_commands(advice: str) -> list[str]:
 
 def type_commands(advice: str, folder: Path) -> None:
     """Run each Sturdis command of some advice in a shell, and agree to what it asks."""
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    path = f"{preloaded.get_script_directory()}{os.pathsep}{os.environ['PATH']}"
     for command in (line for line in advised_commands(advice) if line.startswith("sturdis ")):
         asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)
         typed = f"{command} --yes" if asks else command

@@ -11,6 +11,7 @@ import json
 import os
 import pkgutil
 import select
+import shlex
 import signal
 import socket
 import subprocess
@@ -21,8 +22,8 @@ from pathlib import Path
 from typing import IO, Any, NoReturn
 
 import sturdis
-
-STURDIS = "sturdis.__main__:main"
+from tests.support import preloaded_client
+from tests.support.preloaded_client import NUMBER_BYTES, SOCKET, STURDIS, receive_number, send_call
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,12 +38,6 @@ CACHED = (
 """Functions that work only at their first call."""
 
 OWN_PROGRAMS = ("__main__", "pod_load", "python_bullmq")
-
-SOCKET = "STURDIS_TEST_PRELOADED"
-"""The variable that says where the process that forks takes calls."""
-
-NUMBER = 4
-"""Bytes of a process' number, and of its exit status."""
 
 
 class Process:
@@ -62,23 +57,17 @@ class Process:
         program: str = STURDIS,
     ) -> None:
         """Start `program` with these arguments."""
-        call = {
-            "program": program,
-            "arguments": [*map(str, arguments)],
-            "env": dict(env or os.environ),
-            "cwd": str(cwd or Path.cwd()),
-        }
         self.returncode: int | None = None
-        self._link = socket.socket(socket.AF_UNIX)
-        self._link.connect(os.environ[SOCKET])
         output = stdout if isinstance(stdout, int) else stdout.fileno()
         with Path(os.devnull).open() as nothing:
-            socket.send_fds(self._link, [b"."], [nothing.fileno(), output, stderr.fileno()])
-        self._link.sendall(json.dumps(call).encode() + b"\n")
-        self.pid = self._number()
-
-    def _number(self) -> int:
-        return int.from_bytes(self._link.recv(NUMBER, socket.MSG_WAITALL), signed=True)
+            self._link = send_call(
+                [*map(str, arguments)],
+                streams=[nothing.fileno(), output, stderr.fileno()],
+                env=dict(env or os.environ),
+                cwd=str(cwd or Path.cwd()),
+                program=program,
+            )
+        self.pid = receive_number(self._link)
 
     def poll(self) -> int | None:
         """Return the exit status once it has ended."""
@@ -95,7 +84,7 @@ class Process:
         if self.returncode is None:
             if not select.select([self._link], [], [], timeout)[0]:
                 raise subprocess.TimeoutExpired("sturdis", timeout or 0)
-            self.returncode = self._number()
+            self.returncode = receive_number(self._link)
             self._link.close()
         return self.returncode
 
@@ -148,6 +137,7 @@ def serving() -> Iterator[None]:
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # the path of a socket must be short
         socket.create_server(f"{folder}/socket", family=socket.AF_UNIX) as listener,
     ):
+        _write_script(Path(folder, "sturdis"))
         command = [sys.executable, "-m", __name__, str(listener.fileno())]
         with subprocess.Popen(
             command,
@@ -155,10 +145,23 @@ def serving() -> Iterator[None]:
             stdout=subprocess.DEVNULL,  # after a terminal, each call would flush its lines unasked
             pass_fds=[listener.fileno()],
             cwd=ROOT,
+            env=os.environ | {"OBJC_DISABLE_INITIALIZE_FORK_SAFETY": "YES"},  # for macOS
         ):
             os.environ[SOCKET] = listener.getsockname()
             listener.close()
             yield
+
+
+def get_script_directory() -> Path:
+    """Return a directory for PATH whose `sturdis` runs in the preloaded process."""
+    neighbor = Path(os.environ[SOCKET]) if SOCKET in os.environ else Path(sys.executable)
+    return neighbor.parent  # benchmarks have no preloaded process, and get the real script
+
+
+def _write_script(path: Path) -> None:
+    client = shlex.join([sys.executable, "-IS", preloaded_client.__file__])
+    path.write_text(f'#!/bin/sh\nexec {client} "$@"\n')
+    path.chmod(0o755)
 
 
 def _load() -> None:
@@ -217,7 +220,7 @@ def _report_ends(links: dict[int, socket.socket]) -> None:
 
 def _answer(link: socket.socket, number: int) -> None:
     with contextlib.suppress(BrokenPipeError):  # who called is gone
-        link.sendall(number.to_bytes(NUMBER, signed=True))
+        link.sendall(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
 def _become(call: dict[str, Any], files: list[int]) -> str:
@@ -227,6 +230,7 @@ def _become(call: dict[str, Any], files: list[int]) -> str:
     os.environ.clear()
     os.environ.update(call["env"])
     os.chdir(call["cwd"])
+    sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.argv[1:] = call["arguments"]
     return str(call["program"])
 

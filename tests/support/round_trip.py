@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import subprocess
-import sys
 import tempfile
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
@@ -19,7 +18,7 @@ from sturdis.data.archive.exports.journal.recorder import USUAL, Recorder
 from sturdis.data.archive.notices import Followed
 from sturdis.data.archive.stores.opening import open_store
 from tests import tiers
-from tests.support import SUPPORT
+from tests.support import SUPPORT, preloaded
 from tests.support.archives import archiving, wait_until_stored
 from tests.support.clusters import clustered
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
@@ -93,7 +92,7 @@ def documented_limits(trial):
 
 
 def sturdis(*words):
-    command = [sys.executable, "-m", "sturdis", *map(str, words)]
+    command = [preloaded.get_script_directory() / "sturdis", *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 

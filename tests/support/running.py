@@ -50,11 +50,17 @@ def with_sturdis() -> dict[str, str]:
     }
 
 
+def with_preloaded_sturdis() -> dict[str, str]:
+    """Return the environment of `with_sturdis`, for commands that need no signals or terminal."""
+    environ = with_sturdis()
+    return environ | {"PATH": f"{preloaded.get_script_directory()}:{environ['PATH']}"}
+
+
 def type_line(line: str) -> str:
     """Type a command as it was printed, without the explanation behind it; return its output."""
     typed = ["sh", "-c", line.strip().partition("    ")[0]]
     return subprocess.run(
-        typed, check=True, stdout=subprocess.PIPE, text=True, env=with_sturdis()
+        typed, check=True, stdout=subprocess.PIPE, text=True, env=with_preloaded_sturdis()
     ).stdout
 
 
