@@ -28,6 +28,7 @@ def up(*command: str) -> subprocess.CompletedProcess[str]:
     return sturdis("up", "--ephemeral", "--server", "embedded", "--", *command)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @examples
 def test_an_example_says_in_one_line_what_it_did(example):
@@ -35,6 +36,7 @@ def test_an_example_says_in_one_line_what_it_did(example):
     assert (run.returncode, bool(re.fullmatch(LINE, run.stdout))) == (0, True), run
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @examples
 def test_an_example_leaves_no_keys_behind(example):
@@ -42,6 +44,7 @@ def test_an_example_leaves_no_keys_behind(example):
     assert (run.returncode, bool(re.fullmatch(LINE + r"0\n", run.stdout))) == (0, True), run
 
 
+@pytest.mark.slow
 @examples
 def test_example_requires_an_address(example):
     run = subprocess.run(example, capture_output=True, text=True, check=False)

@@ -59,27 +59,27 @@ class StandInNpmHandler(BaseHTTPRequestHandler):
 
 
 @pytest.fixture(autouse=True)
-def workspace(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+def workspace(tmp_path):
+    os.chdir(tmp_path)
+    os.environ["PATH"] = f"{tmp_path}{os.pathsep}{os.environ['PATH']}"
     Path("first.whl").write_bytes(b"first")
     Path("second.tgz").write_bytes(b"second")
 
 
 @pytest.fixture
-def registry(tmp_path, monkeypatch):
+def registry(tmp_path):
     tiers.program("node")
     # The developer's npm settings and proxies must not redirect an upload.
     for name in [*os.environ]:
         if name.lower().startswith("npm_") or name.lower().endswith("_proxy"):
-            monkeypatch.delenv(name)
+            del os.environ[name]
     with StandInNpmRegistry() as server:
         address = f"//{LOOPBACK}:{server.server_port}/"
         Path("npmrc").write_text(f"{address}:_authToken=stand-in\nupdate-notifier=false\n")
-        monkeypatch.setenv("npm_config_registry", f"http:{address}")
-        monkeypatch.setenv("npm_config_userconfig", str(tmp_path / "npmrc"))
-        monkeypatch.setenv("npm_config_globalconfig", os.devnull)
-        monkeypatch.setenv("npm_config_cache", str(tmp_path / "cache"))
+        os.environ["NPM_CONFIG_REGISTRY"] = f"http:{address}"
+        os.environ["NPM_CONFIG_USERCONFIG"] = str(tmp_path / "npmrc")
+        os.environ["NPM_CONFIG_GLOBALCONFIG"] = os.devnull
+        os.environ["NPM_CONFIG_CACHE"] = str(tmp_path / "cache")
         threading.Thread(target=server.serve_forever).start()
         yield server
         server.shutdown()

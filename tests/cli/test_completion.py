@@ -34,6 +34,7 @@ def values(words, incomplete):
     return {item.value for item in items(words, incomplete)}
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("path", COMMANDS)
 def test_completes_every_command_option_and_choice(path, capsys):

@@ -54,6 +54,7 @@ def logged(*words, **environ):
     return safe_log(sturdis("--debug", *words, env=os.environ | environ).stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "variable"),
     [
@@ -98,6 +99,7 @@ def test_every_command_that_the_server_counts_is_logged(server, url):
     assert count == int(server.info("stats")["total_commands_processed"]) - own_commands
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "words",
     [
@@ -210,6 +212,7 @@ def test_the_library_configures_nothing(url):
     assert (done.stdout, done.stderr) == ("0 [] []\n", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("--help",), ("doctor", "--help"), ("spec", "show")])
 def test_without_the_option_logging_is_not_imported(words):
     program = (

@@ -80,6 +80,7 @@ def test_commands_that_deploy_ask_for_the_spec(line, clone):
         assert run(clone, *line.split(), "--spec", spec).returncode == CLUSTER_ERROR
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [(), ("--helm",)])
 def test_several_specs_are_listed(form, clone):
     render_another(clone, *form)

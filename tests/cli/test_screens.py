@@ -18,7 +18,7 @@ from rich.terminal_theme import DEFAULT_TERMINAL_THEME, MONOKAI
 from rich.text import Text
 
 from tests import tiers
-from tests.support import SUPPORT
+from tests.support import SUPPORT, preloaded
 from tests.support.faults import url_of
 from tests.support.running import STURDIS, sturdis
 from tests.support.servers import start_server
@@ -102,7 +102,8 @@ def test_screens_match_their_snapshots(tmp_path):
     with scene(tmp_path) as arguments:
         for name, line in SCREENS.items():
             result = subprocess.run(
-                [*STURDIS, *arguments(name)], cwd=tmp_path, text=True, check=False,
+                [preloaded.get_script_directory() / "sturdis", *arguments(name)],
+                cwd=tmp_path, text=True, check=False,
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
                 env=os.environ | {"COLUMNS": "80"},
             )  # fmt: skip

@@ -33,6 +33,7 @@ def typos(word, seed):
     yield word[:at] + word[at] + word[at:]
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("task", TASKS)
 @pytest.mark.parametrize("line", ["{} mails", f"{{}} --target {URL}", f"{URL} {{}}", f"{{}} {URL}"])
@@ -68,6 +69,7 @@ def test_a_word_with_a_port_is_still_an_address(capsys, word):
     assert error["what"].endswith(" redis://localhost:1")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_addresses_after_queues_still_work(tmp_path):
     with start_server(tmp_path) as server:
@@ -96,6 +98,7 @@ def test_connection_options_get_the_equivalent_url(capsys, line, suggested):
     assert capsys.readouterr().err.endswith(f"\n    {suggested}\n")
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("path", [path for path in COMMANDS if path != "cli"])
 def test_an_option_that_changes_data_is_never_suggested(capsys, path):

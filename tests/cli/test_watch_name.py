@@ -22,6 +22,7 @@ def rendered(folder, name):
     return sturdis("render", "--stdout", cwd=folder), jsonschema_rs.is_valid(schema, spec)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["Shop (EU)", "Büro", "本番・注文", "магазин", "नया", "می‌خانه", "🛒 shop"]
 )
@@ -32,6 +33,7 @@ def test_accepts_any_script(tmp_path, name):
     assert f"--name={name}" in str(watcher["spec"]["template"]["spec"]).replace("\\u200c", "\u200c")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["-x", "a\nb", "a\u202eb", "a\u2028b", "a\x85b", "$HOME", "<!here>"]
 )

@@ -205,6 +205,7 @@ def test_counts_storm_that_starves_existing_clients(tmp_path, in_storm, unserved
         assert figure(fault, "unserved") == unserved
 
 
+@pytest.mark.slow
 @pytest.mark.tier("prlimit")
 def test_storm_distinguishes_a_hang_from_a_refusal(tmp_path):
     storm = ClientStorm(files=64, more=5, seconds=0)

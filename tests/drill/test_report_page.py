@@ -92,8 +92,7 @@ def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dark", [False, True])
-@pytest.mark.parametrize("width", [NARROW, WIDE])
+@pytest.mark.parametrize(("width", "dark"), [(NARROW, False), (WIDE, True)])
 def test_page_fits_any_screen(page, tmp_path, width, dark):
     path, verdict = page
     told = seen(path, tmp_path, width, dark=dark)

@@ -5,7 +5,6 @@ The list has the digest of each file too, so that no sample changes unnoticed.
 
 import hashlib
 import os
-import shutil
 import stat
 
 FOLDER = "-"
@@ -38,12 +37,14 @@ def differences(root, listed):
 
 def thaw(root, listed, destination):
     """Copy the folder as it was when it was listed."""
-    shutil.copytree(root, destination, dirs_exist_ok=True)
-    for entry in sorted(listed, reverse=True):  # a folder after what is in it
-        name, mode, time, digest = entry.rsplit(" ", 3)
-        path = destination / name
+    rows = sorted(entry.rsplit(" ", 3) for entry in listed)
+    destination.mkdir(parents=True, exist_ok=True)
+    for name, _mode, _time, digest in rows:
         if digest == FOLDER:
-            path.mkdir(parents=True, exist_ok=True)
-        if path.exists():
-            path.chmod(int(mode, 8))
-            os.utime(path, ns=(int(time), int(time)))
+            (destination / name).mkdir(exist_ok=True)
+        else:
+            (destination / name).write_bytes((root / name).read_bytes())
+    for name, mode, time, _digest in reversed(rows):  # a folder after what is in it
+        path = destination / name
+        path.chmod(int(mode, 8))
+        os.utime(path, ns=(int(time), int(time)))

@@ -81,7 +81,10 @@ def _from_source():
         verb = below[0].partition("_")[0] if top == "cli" else None
         if verb == "diagnoses":  # prints for `doctor`
             verb = "doctor"
-        for node in ast.walk(ast.parse(file.read_text())):
+        source = file.read_text()
+        if verb not in CLUSTER_VERBS and not VARIABLE.search(source):
+            continue
+        for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Constant) and VARIABLE.fullmatch(str(node.value)):
                 yield f"variable {node.value}"
             if verb in CLUSTER_VERBS and isinstance(node, ast.Return):

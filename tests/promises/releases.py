@@ -6,6 +6,13 @@ FOLDER = Path(__file__).with_name("released")
 
 RELEASES = sorted(path.name for path in FOLDER.glob("[!.]*") if path.is_dir())
 
+RELEASES_WITH_SHAPES = sorted(
+    (path.parent.name for path in FOLDER.glob("*/shapes.txt")),
+    key=lambda version: [*map(int, version.split("."))],
+)
+
+LATEST_RELEASE = RELEASES_WITH_SHAPES[-1]
+
 
 def read(release, name):
     """Return the entries of one list of a release; a list that is missing is an error."""

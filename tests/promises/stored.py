@@ -106,11 +106,17 @@ def missing(expected, found, path):
 
 
 def having(path):
-    """Run a test for each release whose list of samples has `path`."""
-    listed = {one: releases.read(one, "samples") for one in releases.RELEASES}
-    found = [one for one in listed if any(entry.startswith(f"{path} ") for entry in listed[one])]
-    assert found, f"no release has the sample {path}"
-    return pytest.mark.parametrize("stored", found, indirect=True)
+    """Run a test for each release whose list of samples has `path`.
+
+    `make test` checks the newest release, and `make test-all` checks the others too.
+    """
+    cases = [
+        pytest.param(release, marks=() if release == releases.LATEST_RELEASE else pytest.mark.slow)
+        for release in releases.RELEASES
+        if any(entry.startswith(f"{path} ") for entry in releases.read(release, "samples"))
+    ]
+    assert cases, f"no release has the sample {path}"
+    return pytest.mark.parametrize("stored", cases, indirect=True)
 
 
 def of_jobs(contents, name=jobs.QUEUE):

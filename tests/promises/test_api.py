@@ -55,6 +55,7 @@ def test_former_documented_paths_give_the_same_objects_without_a_warning():
         assert pkgutil.resolve_name(f"{module}:{name}") is getattr(api, api_name(name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "program",
     [

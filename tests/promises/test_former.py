@@ -30,6 +30,7 @@ def old(name):
     return pkgutil.resolve_name(f"sturdis.{name}")
 
 
+@pytest.mark.slow
 def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     example = releases.FOLDER / "71b5e86/programs/kill9.py"
     done = Today(tmp_path).run(
@@ -40,6 +41,7 @@ def test_the_example_of_71b5e86_runs_unchanged(tmp_path):
     assert "DeprecationWarning: sturdis.wiring.drill is deprecated" in done.stderr
 
 
+@pytest.mark.slow
 def test_library_calls_of_71b5e86_return_the_same_results():
     program = Path(__file__).with_name("library_user.py")
     done = subprocess.run([sys.executable, program], capture_output=True, text=True, check=False)
@@ -120,6 +122,7 @@ def test_the_hashes_of_0_3_0_are_the_same():
     assert key == "b6178d4403c35b59c3c2c2c3ea8dbccb"
 
 
+@pytest.mark.slow
 @quiet
 @pytest.mark.tier("node")
 def test_new_jobs_and_the_newest_events_are_read_as_in_0_3_0(tmp_path):

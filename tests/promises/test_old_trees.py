@@ -37,6 +37,7 @@ def append(path, text):
     path.write_text(path.read_text() + text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--check",), ("--helm",), ("--env", "stage")])
 def test_render_warns_that_the_policy_gets_narrower(build, options):
     warnings = build.run(*RENDER, *options, statuses=(0, 1)).stderr.split("warning: ")
@@ -83,6 +84,7 @@ def test_a_file_that_is_no_policy_gives_no_warning(text):
     assert list(narrowing_warnings(SPEC, yaml.safe_load(text))) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [("--yes",), ("--check",), ("--helm", "--yes")])
 def test_a_newer_tree_is_refused_and_left_alone(build, options):
     build.run(*RENDER, *(["--helm"] if "--helm" in options else []))

@@ -12,17 +12,11 @@ from msgspec import Struct, defstruct, inspect
 
 from tests.documents import ROOT
 from tests.promises import releases, shapes, stored_formats
+from tests.promises.releases import LATEST_RELEASE, RELEASES_WITH_SHAPES
 from tests.promises.stored_formats import FORMATS, NOT_STORED, PARTIAL_TYPES
 from tests.promises.today import Today
 
 SOURCE = ROOT / "src/sturdis"
-
-RELEASES_WITH_SHAPES = sorted(
-    (path.parent.name for path in releases.FOLDER.glob("*/shapes.txt")),
-    key=lambda version: [*map(int, version.split("."))],
-)
-
-LATEST_RELEASE = RELEASES_WITH_SHAPES[-1]
 
 STORES_DATA = re.compile(
     r"import .*\bformats\b|sturdis\.formats|json\.(encode|dumps?)\(|msgpack\.encode"

@@ -1,6 +1,7 @@
 """Promise 2 for the incidents and baselines of `watch`, and for small state records."""
 
 import json
+import os
 import shutil
 
 from sturdis.access.local import programs
@@ -45,9 +46,9 @@ def test_every_field_of_incidents_and_baselines_is_read(stored):
 
 
 @having("copy-note.json")
-def test_the_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored, monkeypatch):
+def test_the_records_of_a_copy_a_server_binary_and_a_migration_are_read(stored):
     state = stored.folder / "state"
-    monkeypatch.setenv("XDG_STATE_HOME", str(state))
+    os.environ["XDG_STATE_HOME"] = str(state)
 
     shutil.copy(stored.folder / "copy-note.json", state / "sturdis/copying" / RUN_ID)
     with hold_note(RUN_ID, "no", name="the server") as note:

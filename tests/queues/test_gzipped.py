@@ -25,6 +25,7 @@ def exported(tmp_path):
         yield link, before, (tmp_path / "jobs.jsonl").read_bytes()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["jobs.jsonl.gz", "no-suffix"])
 def test_restores_the_same_jobs(exported, tmp_path, name):
     link, before, plain = exported

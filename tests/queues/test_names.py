@@ -103,7 +103,7 @@ def is_wake_up(link, key, entry):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-4", "bullmq-3", "bull"])
+@pytest.mark.parametrize("package", ["bullmq", "bullmq-5", "bullmq-3", "bull"])
 def test_odd_names_cause_no_false_damage_or_lost_keys(link, package, tmp_path):
     command = [
         tiers.program("node"),

@@ -149,6 +149,7 @@ def test_partial_undo_lists_what_it_could_not_restore(link, tmp_path):
     assert queues(link, "restore", path, "--yes").returncode == 1
 
 
+@pytest.mark.slow
 def test_advised_repair_of_queue_named_yes_still_prompts_and_is_scoped(link):
     for name in ("--yes", "other"):
         add(link, 1, base=f"bull:{name}")

@@ -186,6 +186,7 @@ def test_clean_finds_all_queues_beside_a_cache_in_few_round_trips(tmp_path):
     assert proxy.requests < 70
 
 
+@pytest.mark.slow
 def test_replica_is_reported_and_not_changed(tmp_path):
     with replicated(tmp_path) as (master, replica):
         add_queue(master, "mails")
@@ -200,6 +201,7 @@ def test_replica_is_reported_and_not_changed(tmp_path):
         assert (probed["state"], "lost its master" in probed["why"]) == ("unknown", True)
 
 
+@pytest.mark.slow
 def test_the_table_follows_a_failover(tmp_path):
     with watched(tmp_path) as group:
         add_queue(group.master, "mails")

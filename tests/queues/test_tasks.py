@@ -124,6 +124,7 @@ def test_interrupted_clean_has_saved_all_deleted_jobs(server, tmp_path):
     assert all_there(server, left)
 
 
+@pytest.mark.slow
 def test_concurrent_cleans_remove_all_and_save_each_job_once(server, tmp_path):
     finish(server, "mails", 3000)
     commands = [

@@ -108,6 +108,7 @@ def exported_by_node(url: str, name: str, folder: Path) -> Scraped:
     return read(json.loads(told.stdout) + "\n")
 
 
+@pytest.mark.slow
 @pytest.mark.in_turns
 @pytest.mark.tier("node")
 @pytest.mark.parametrize("server", SERVERS)

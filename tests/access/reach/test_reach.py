@@ -115,6 +115,7 @@ def test_sentinel_commands_are_not_sent_to_the_master(server, tmp_path):
     assert server.call("PING") == b"PONG"
 
 
+@pytest.mark.slow
 def test_rejects_wrong_server_at_the_sentinels_master_address(server, tmp_path):
     """As through a tunnel to the sentinel: here a password keeps it out of the other server."""
     with sentinel(tmp_path / "sentinel", jobs=server.port) as watching:

@@ -111,6 +111,7 @@ def followed(link, follower):
     return by_queue
 
 
+@pytest.mark.in_turns
 @pytest.mark.slow
 @pytest.mark.parametrize("row", matrix.params())
 def test_pages_add_up_to_the_whole_key(row, tmp_path):

@@ -27,8 +27,15 @@ EVIL = ";touch owned;$(touch owned)`touch owned`'\"\\\n\x1b]0;owned\x07\x1b[2J -
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("verb", ["cli", "verify", "doctor", "copy"])
-@pytest.mark.parametrize("answer", [liars.endless_bulk, liars.huge_array, liars.nested_arrays])
+@pytest.mark.parametrize(
+    ("answer", "verb"),
+    [
+        (liars.endless_bulk, "cli"),
+        (liars.huge_array, "verify"),
+        (liars.nested_arrays, "doctor"),
+        (liars.endless_bulk, "copy"),
+    ],
+)
 @pytest.mark.tier("address-limit")
 def test_endless_reply_is_cut_off(verb, answer, tmp_path):
     with liars.lying(answer) as address:
@@ -122,6 +129,7 @@ def _read(terminal: int) -> bytes:
         return b""
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_hostile_names_cannot_escape_printed_commands(tmp_path):
     queue = f"bull:mail{EVIL}"

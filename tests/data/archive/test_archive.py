@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 from queue import SimpleQueue
+from threading import Event
 
 import pytest
 import zstandard
@@ -233,6 +234,12 @@ def test_unarchived_flush_is_not_ignored(store, tmp_path):
     )
 
 
+def assert_refused_as_second_writer(server, store, **options):
+    """Use the library, because the command first waits three minutes for the other process."""
+    with pytest.raises(ArchiveError, match="another backup process is writing to"):
+        run.run(url(server), str(store), lambda _notice: None, Event(), **options)
+
+
 def test_second_archiver_never_stops_the_first(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store, every=0.01) as first:
@@ -267,10 +274,7 @@ def test_another_server_is_refused_unless_it_has_replaced_the_first(store, tmp_p
             refused = sturdis("archive", "run", url(second), str(store))
             assert "belongs to another server" in refused.stderr
             assert f"sturdis archive run --adopt {url(second)} {store}" in refused.stderr
-            adopting = sturdis("archive", "run", "--adopt", url(second), str(store))
-            assert "another backup process is writing to" in adopting.stderr, (
-                "although the first is idle"
-            )
+            assert_refused_as_second_writer(second, store, adopt=True)  # although the first is idle
             write(server, 1)
             wait_until_stored(server)
         (chain,) = run.list_chains(str(store))
@@ -294,8 +298,7 @@ def test_cloned_server_does_not_continue_the_archive(store, tmp_path):
         wait_until_stored(server)
         stage.call("REPLICAOF", "NO", "ONE")
         with writing(server):
-            refused = sturdis("archive", "run", url(stage), str(store))
-        assert "another backup process is writing to" in refused.stderr
+            assert_refused_as_second_writer(stage, store)
         write(server, 2)
         wait_until_stored(server)
 
@@ -315,6 +318,7 @@ def test_moved_server_continues_its_archive(store, tmp_path):
                 assert archiver.next(Followed).anew
 
 
+@pytest.mark.slow
 def test_chain_is_closed_once_despite_repeated_failures(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:
@@ -488,6 +492,7 @@ def test_a_server_is_followed_over_tls(store, tmp_path):
     assert restore(store, "latest", tmp_path / "back").keys == 1
 
 
+@pytest.mark.slow
 def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         with archiving(server, store) as archiver:

@@ -23,6 +23,7 @@ def accepts(server, key):
     return reply == b"OK"
 
 
+@pytest.mark.slow
 def test_writes_are_refused_until_the_store_recovers(tmp_path):
     place = tmp_path / "archive"
     store = open_store(place.as_uri())

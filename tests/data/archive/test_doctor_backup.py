@@ -75,6 +75,7 @@ def test_doctor_names_the_one_restore_first(site):
     assert advised_commands(advice)[0] == f"sturdis restore {site.store} --into {site.url}"
 
 
+@pytest.mark.slow
 @only_stream
 def test_doctor_says_that_there_is_no_backup(site):
     (note,) = (note for note in doctor(site)["notes"] if "no backup" in note)

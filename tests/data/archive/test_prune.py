@@ -35,6 +35,7 @@ def now(server):
     return int(server.info("server")["server_time_usec"]) / 1e6
 
 
+@pytest.mark.slow
 def test_keeps_the_data_of_another_server(place, tmp_path):
     store = open_store(place.as_uri())
     with start_server(tmp_path / "one", *SETTINGS) as one:

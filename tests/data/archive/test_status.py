@@ -120,6 +120,7 @@ def test_status_fails_without_a_scratch_server_and_its_advice_runs(server, store
             type_line(command)
 
 
+@pytest.mark.slow
 @embedded
 def test_status_allows_for_the_archivers_write_delay(server, store):
     every = status.STORED_WITHIN + 2
@@ -238,6 +239,7 @@ def test_damaged_export_fails_status_until_the_next_export(server, store, tmp_pa
 
 @embedded
 @pytest.mark.slow
+@pytest.mark.xdist_group("waits three minutes")
 def test_encrypted_archiver_does_not_stop_a_plain_one(server, store, tmp_path):
     (tmp_path / "key").write_text(f"{x25519.Identity.generate()}\n")
     with archiving(server, store) as first:

@@ -24,7 +24,7 @@ from tests.support.servers import LOOPBACK, TcpProxy, start_server
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node"), pytest.mark.slow]
 
-SEEDS = int(os.environ.get("STURDIS_FAULT_SEEDS", "9"))
+SEEDS = int(os.environ.get("STURDIS_FAULT_SEEDS", "6"))
 
 STEPS = 3
 

@@ -182,6 +182,7 @@ def test_concurrent_copies_of_one_server_do_not_collide(tmp_path):
         assert {path.name for path in tmp_path.iterdir()} == {"data", "copy"}
 
 
+@pytest.mark.slow
 def test_reports_server_exit_during_copy_and_cleans_up(tmp_path):
     with slow_rewrite(tmp_path) as (server, process):
         server.process.kill()

@@ -259,6 +259,7 @@ def test_ctrl_c_during_the_copy_reopens_the_source(tmp_path):
         assert old.call("SET", "later", 1) == b"OK"
 
 
+@pytest.mark.slow
 def test_handles_target_crash_while_writes_are_paused(tmp_path):
     with two_servers(tmp_path) as (old, new), Service(old) as service:
         old.call("SET", "kept", 1)

@@ -32,6 +32,7 @@ def codes(spec, facts):
     return [error.code for error in fit.objections(spec, facts)]
 
 
+@pytest.mark.slow
 @given(st.integers(1 << 20, 1 << 34), st.sampled_from([None, "100Mi"]))
 def test_the_data_fits_or_the_advised_limit_makes_it_fit(used, maxmemory):
     spec = Spec(memory=Memory(maxmemory=maxmemory))

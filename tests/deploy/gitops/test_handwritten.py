@@ -22,6 +22,7 @@ def write(folder, path, *documents):
         file.writelines(f"---\n{json.dumps(document)}\n" for document in documents)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_any_layout_is_refused_with_steps_that_name_what_a_sync_would_delete(tmp_path, seed):
     chance = random.Random(seed)  # noqa: S311

@@ -69,6 +69,7 @@ def test_make_render_names_the_origin_of_a_clone_and_changes_nothing_else(tmp_pa
     assert origin(tmp_path) == address
 
 
+@pytest.mark.slow
 @pytest.mark.tier("kubectl")
 def test_the_git_commands_of_the_readme_push_newly_rendered_files(tmp_path):
     clone, fork, checkout = (tmp_path / name for name in ("clone", "fork.git", "checkout"))

@@ -104,6 +104,7 @@ def test_the_plain_profile_is_guarded_and_changes_apart_from_the_topology(render
     assert "--prepare" not in render({}).stderr
 
 
+@pytest.mark.slow
 def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(render):
     plain = {"profile": "plain"}
     render(plain)
@@ -113,6 +114,7 @@ def test_a_plain_server_without_the_first_load_is_prepared_before_its_restart(re
     assert "--prepare" not in render(plain | {"memory": {"limit": "2Gi"}}).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("listed", [(), ("prod",), ("prod", "test"), ("prod", "stage", "test")])
 def test_no_environment_is_removed_without_consent(render, listed):
     render({})

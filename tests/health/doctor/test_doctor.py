@@ -90,6 +90,7 @@ def test_reports_connected_workers_that_fetch_nothing(server, tmp_path, language
         assert re.search(r"\d+ worker connections?: ", stuck.seen)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("node")
 def test_full_memory_is_explained_and_advice_frees_it(server, tmp_path):
     with load(server, tmp_path, "python", rate=100, filling=30_000, mix=(JobKind.PLAIN,)) as busy:

@@ -25,6 +25,7 @@ def server(tmp_path):
         yield started
 
 
+@pytest.mark.slow
 def test_flush_is_reported_while_nobody_is_connected(server):
     asyncio.run(add(url_of(server), 3))
     server.call("FLUSHDB")

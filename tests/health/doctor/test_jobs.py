@@ -57,6 +57,7 @@ def test_finds_and_fixes_jobs_of_a_rolled_back_queue(server, tmp_path):
     assert not {"ids.behind", "jobs.twice", "jobs.missing", "jobs.orphaned"} & ids(examined(server))
 
 
+@pytest.mark.slow
 def test_custom_numeric_id_is_not_a_counter_rollback(server):
     """As Bull and BullMQ 1 to 4 allow: an order's number, for example."""
     asyncio.run(add(url_of(server), 3))

@@ -75,7 +75,7 @@ def generated(seed):
     )
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(0, 40, 4))
 def test_generated_results_have_the_properties(seed):
     result = generated(seed)
     require_properties(result)

@@ -22,6 +22,7 @@ def waiting_jobs(server: Server) -> list[tuple[object, object]]:
     return [(job, server.call("HMGET", b"bull:mails:%s" % job, "name", "data")) for job in ids]
 
 
+@pytest.mark.in_turns
 @pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 @pytest.mark.tier("proc")

@@ -269,6 +269,7 @@ def test_a_missing_permission_is_granted(server, rules):
     assert server.call("LLEN", "bull:mails:wait") >= JOBS + 1
 
 
+@pytest.mark.slow
 def test_noscript_counts_only_where_the_script_is_not_sent_again(server):
     def call_missing() -> None:
         server.call("EVALSHA", "f" * 40, 0)

@@ -232,6 +232,7 @@ def test_a_host_that_does_not_exist_is_unreachable():
     assert (answer.returncode, error_code(answer)) == (13, "target.unreachable")
 
 
+@pytest.mark.slow
 def test_endpoint_without_replies_is_silent():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         answer = sturdis("verify", f"redis://127.0.0.1:{listener.getsockname()[1]}")
@@ -249,6 +250,7 @@ def test_non_redis_endpoint_is_silent(says):
     assert (answer.returncode, error_code(answer)) in {(13, "target.silent"), (13, "target.lost")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["verify ADDRESS", "cli --target ADDRESS ping"])
 def test_trickling_server_times_out(words):
     with dripper() as port:
@@ -341,6 +343,7 @@ def speaker(says: bytes) -> Iterator[int]:
         yield listener.getsockname()[1]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_a_stopped_server_is_silent(tmp_path):
     with start_server(tmp_path) as address:

@@ -43,6 +43,7 @@ def test_leaves_user_data_untouched_and_no_keys_behind(server):
         assert before == [up.cli("dump", key) for key in ("mine", "bull:mails:events")]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 @pytest.mark.parametrize(
     ("setting", "value", "check", "mended_by"),
@@ -69,6 +70,7 @@ def test_wrong_setting_fails_one_check_and_advice_fixes_it(setting, value, check
         assert not_passed() == (0, {})
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_full_memory_fails_write_checks_and_leaves_nothing():
     with running("--ephemeral", "--server", "embedded") as up:
@@ -106,6 +108,7 @@ def test_uses_the_spec_of_the_running_up(tmp_path):
         assert not_passed("--spec", str(spec)) == (1, {"persistence.appendfsync": "fail"})
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_hanging_job_is_reported_and_cleaned_up(tmp_path):
     with start_server(tmp_path) as server:

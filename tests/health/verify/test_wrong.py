@@ -262,6 +262,7 @@ int fdatasync(int fd) { return slowly("fdatasync", fd); }
 """Makes each fsync of a server take 3 s for as long as a file exists."""
 
 
+@pytest.mark.slow
 @pytest.mark.tier("compiler")
 def test_reports_slow_disk(tmp_path):
     shim, slow = tmp_path / "slow.so", tmp_path / "slow"

@@ -135,6 +135,7 @@ def test_counts_the_queues_of_every_slot_of_a_cluster(tmp_path):
     ] * 5
 
 
+@pytest.mark.slow
 def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     idle(link, "mails", 1)
     with watching(link, tmp_path) as watcher:
@@ -150,6 +151,7 @@ def test_failures_during_a_restart_are_told_once_with_their_end(link, tmp_path):
     assert (problem.kind, end.ending) == ("problem", "Over, but jobs may be lost")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failed", "ignore", "entries"),
     [(2, (), 1), (0, (), 0), (2, ("watch.digest",), 0), (2, ("jobs.failed:mails",), 0)],

@@ -17,6 +17,7 @@ def pile_up(story, rounds, delayed, completed=0):
     return told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("delayed", "completed", "rounds"), [(1, 0, 20), (50, 0, 13), (4, 10, 60)])
 def test_a_growing_pile_is_reported_each_time(delayed, completed, rounds):
     story = Story()

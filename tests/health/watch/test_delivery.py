@@ -183,6 +183,7 @@ def test_a_misspelled_option_is_named_and_its_value_is_not():
     assert "s3cret" not in answer.stderr
 
 
+@pytest.mark.slow
 @LOADS_APPRISE
 @pytest.mark.parametrize("seed", range(8))
 def test_no_post_to_discord_exceeds_its_limit_or_cuts_a_command(seed):

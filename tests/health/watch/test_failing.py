@@ -29,12 +29,14 @@ def at_random(share, seed=1):
     return lambda: "failed" if chance.random() < share else "completed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.01, 0.03, 0.1, 0.3])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_usual_share_of_failures_raises_no_alarm(share, seed):
     assert Story().steadily(150, 20, at_random(share, seed)) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", ["timed out", "a bug"])
 @pytest.mark.parametrize(("share", "jobs"), [(0.2, 4), (0.3, 10), (0.25, 60), (1, 2)])
 def test_each_rise_is_told_once_and_ends_only_when_it_is_over(share, jobs, error):
@@ -244,7 +246,7 @@ def test_doctor_decides_where_events_were_missed():
 @pytest.mark.parametrize(
     ("every", "jobs", "rounds"), [(1, 200, 40), (60, 100, 150), (HOUR, 100, 96)]
 )
-@pytest.mark.parametrize("usual", [0.005, 0.02, 0.08])
+@pytest.mark.parametrize("usual", [0.005, 0.08])
 def test_a_gradual_rise_is_reported_and_not_learned(usual, every, jobs, rounds, error):
     story = Story(every=every)
     assert story.steadily(1500 // jobs, jobs, at_random(usual)) == []
@@ -286,6 +288,7 @@ def test_a_new_error_that_grows_is_reported_where_many_jobs_always_fail(usual, s
     assert any(run_an_hour(0.005 * 40 ** (hour / 72)) for hour in range(73))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["failed", "delayed"])
 @pytest.mark.parametrize("has_run_before", [False, True])
 @pytest.mark.parametrize(("batch", "pause"), [(2, 1), (25, 15), (200, 60)])

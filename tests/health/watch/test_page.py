@@ -253,6 +253,7 @@ def test_doctor_writes_the_page_as_one_file(server, tmp_path):
     assert PRIVATE not in written
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_file_includes_charts_of_a_running_watcher(server, tmp_path):
     file = tmp_path / "ticket.html"

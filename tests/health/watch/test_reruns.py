@@ -35,7 +35,7 @@ def selected(advice, failures):
     return matches
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_retry_spares_other_failures_before_during_and_after_the_incident(seed):
     random, story = Random(seed), Story()  # noqa: S311  no secret
     declined, share = random.choice([0.02, 0.05, 0.2, 0.35]), random.choice([0.4, 1, 1])

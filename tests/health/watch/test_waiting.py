@@ -28,6 +28,7 @@ def test_workers_may_be_away_for_a_deployment(every, seconds, told):
     assert work(story, seconds // every, 4, 0, "workers.none") == told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("minutes", "fetched"), [(5, 12), (60, 5), (300, 6)])
 def test_a_draining_backlog_belongs_to_its_outage(minutes, fetched):
     story = Story()
@@ -69,6 +70,7 @@ def test_a_burst_that_drains_is_only_unusual_and_not_even_that_the_next_night():
         story.now += DAY
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arriving", "fetched", "seconds", "minutes", "words"),
     [

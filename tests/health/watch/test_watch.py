@@ -70,6 +70,7 @@ def test_message_is_delivered_once_despite_refusal_and_restart(server, tmp_path)
     assert not [path for path in (tmp_path / "state").iterdir() if b"s3cret" in path.read_bytes()]
 
 
+@pytest.mark.slow
 def test_short_alert_for_missing_workers_has_its_causes_and_commands(server, tmp_path):
     server.call_all(waiting("mails", 3))
     with watcher(server, tmp_path) as watching:
@@ -80,6 +81,7 @@ def test_short_alert_for_missing_workers_has_its_causes_and_commands(server, tmp
     assert commands_in(summary) == commands_in(notice.finding.do) != []
 
 
+@pytest.mark.slow
 def test_outage_resolves_nothing_and_empty_restart_is_reported(server, tmp_path):
     server.call_all(waiting("mails", 3))
     with watcher(server, tmp_path) as watching:
@@ -206,6 +208,7 @@ def test_the_command_in_the_message_undoes_an_empty_restart(server, tmp_path):
             assert empty.call("LLEN", "bull:mails:wait") == 20
 
 
+@pytest.mark.slow
 def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
     server.call_all(waiting("mails", 20))
     with watcher(server, tmp_path) as watching:
@@ -220,6 +223,7 @@ def test_processed_jobs_count_as_throughput_and_not_loss(server, tmp_path):
         assert watching.view.queues["bull:mails"].throughput > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error_texts", [False, True])
 def test_the_errors_of_jobs_are_quoted_only_on_request(server, tmp_path, error_texts):
     now, failed = clock.now_ms(), []
@@ -379,6 +383,7 @@ def test_message_commands_undo_every_deletion_of_a_round(server, tmp_path, by_ex
     assert server.call("LLEN", "bull:other:wait") == 20, body
 
 
+@pytest.mark.slow
 def test_deleting_the_stuck_jobs_is_not_called_resolved(server, tmp_path):
     server.call_all(waiting("mails", 3))
     with watcher(server, tmp_path) as watching:

@@ -1,4 +1,4 @@
-"""A week of each application. `make bench ARGS=watch` scores more of them against the goals."""
+"""A week of several applications. `make bench ARGS=watch` scores more of them against the goals."""
 
 import pytest
 
@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.pure, pytest.mark.slow]
 
 
 @pytest.mark.parametrize(
-    ("application", "seed"), [("office", 11), ("shop", 11), ("assistant", 11), ("bookings", 11)]
+    ("application", "seed"), [("shop", 11), ("assistant", 11), ("bookings", 11)]
 )
 def test_a_first_week_is_quiet_and_its_incidents_are_told(application, seed):
     score = trial(application, seed, weeks=1)

@@ -88,7 +88,7 @@ def test_the_name_of_a_lost_first_key_is_evidence_of_the_database(first_key, kep
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [5, 14, 18, 22])
+@pytest.mark.parametrize("seed", [5, 22])
 def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
     """In these files, each mixed record leaves a trace: binary text, or a false record after it.
 

@@ -172,6 +172,7 @@ def test_stopped_server_fails_both_probes(server, shell, tmp_path):
         assert probe.both("any") == NEITHER
 
 
+@pytest.mark.slow
 @one_server
 def test_frozen_server_fails_both_probes_in_time(server, shell, tmp_path):
     with probed(shell, tmp_path, server) as (running, probe):

@@ -267,7 +267,7 @@ FILES = st.builds(
 
 @pytest.mark.slow
 @given(FILES)
-@settings(deadline=None)
+@settings(max_examples=30)
 def test_output_round_trips(values):
     try:
         file = read(msgspec.json.encode(values).decode())

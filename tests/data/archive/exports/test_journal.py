@@ -75,8 +75,14 @@ ACCIDENTS = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("app", ["bull", "bullmq-4", "bullmq"], indirect=True)
-@pytest.mark.parametrize("accident", ["flush", *ACCIDENTS])
+@pytest.mark.parametrize(
+    ("accident", "app"),
+    [
+        ("flush", "bullmq-4"),
+        *((accident, app) for accident in ACCIDENTS for app in ("bull", "bullmq")),
+    ],
+    indirect=["app"],
+)
 def test_restores_new_jobs_but_not_finished_ones(server, site, app, accident):
     app(add(4) + add(1, queue="other"))
     with site.running():

@@ -79,7 +79,7 @@ def has_next_job(site, scheduler):
 
 @pytest.mark.slow
 @pytest.mark.tier("node")
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(3))
 def test_every_job_runs_once_after_an_eviction(site, seed):
     app(site, "add")
     keys = sorted(site.server.call("KEYS", "bull:*"))

@@ -26,7 +26,8 @@ from tests.support.servers import LOOPBACK, start_server, wait_until
 
 pytestmark = [pytest.mark.tier("embedded"), pytest.mark.tier("node")]
 
-PACKAGES = ("bull", "bullmq-4", "bullmq-5", "bullmq")
+PACKAGES = ("bull", "bullmq")
+"""test_restore_queue.py and test_round_trip.py also restore the queues of BullMQ 4 and 5."""
 
 # JavaScript for undo.mjs. `mails`, `reports` and `held` are the names of the queues.
 AGAIN = (
