@@ -61,7 +61,7 @@ def test_pypi_links_and_images_point_to_tagged_files(attribute, view):
     [
         ("[a](https://other.example/b)", "[a](https://other.example/b)"),
         ("[a](#limits)", f"[a]({REPOSITORY_URL}/blob/{TAG}/README.md#limits)"),
-        ("![a](docs/b.png)", f"![a]({REPOSITORY_URL}/raw/{TAG}/docs/b.png)"),
+        ("![a](images/b.png)", f"![a]({REPOSITORY_URL}/raw/{TAG}/images/b.png)"),
     ],
 )
 def test_pypi_page_handles_external_links_anchors_and_markdown_images(markdown, expected):

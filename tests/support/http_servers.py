@@ -65,4 +65,5 @@ def asked(url: str, method: str = "GET", *, password: str = "") -> tuple[int, st
         with urllib.request.urlopen(request) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as refusal:
+        refusal.close()
         return refusal.code, ""

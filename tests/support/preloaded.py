@@ -172,6 +172,9 @@ def _load() -> None:
         importlib.import_module(name)
     for name in CACHED:
         pkgutil.resolve_name(name)()
+    # Under `make coverage`, each fork would otherwise save the coverage of these imports again.
+    if "coverage" in sys.modules and (measurement := sys.modules["coverage"].Coverage.current()):
+        measurement.save()
     gc.freeze()
 
 

@@ -53,8 +53,9 @@ def test_supports_head_requests():
             assert int(reply.headers["Content-Length"]) > 1000
         for method in ("GET", "HEAD"):
             asked = urllib.request.Request(f"http://{place}/", method=method)
-            with pytest.raises(urllib.error.HTTPError, match="404"):
+            with pytest.raises(urllib.error.HTTPError, match="404") as raised:
                 urllib.request.urlopen(asked)
+            raised.value.close()
 
 
 @pytest.mark.parametrize(

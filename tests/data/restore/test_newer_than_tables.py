@@ -136,7 +136,7 @@ def test_doctor_reads_a_newer_data_directory_and_up_refuses_to_downgrade(product
     assert not found.problems
     assert not [note for note in found.notes if "newer" in note]
     older = ("--server", binaries.find_embedded(), "--port", "0", "--metrics-port", "0")
-    started = sturdis("up", "--data", str(tmp_path / "live"), *older, "--", "true")
+    started = sturdis("up", "--data", str(tmp_path / "live"), *older, "--", "/usr/bin/env")
     assert error_code(started) == "data.newer_server"
 
 
