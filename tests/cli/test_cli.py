@@ -31,6 +31,7 @@ def test_pipe_gets_only_the_reply(up):
     assert cli(up, "get", "none").stdout == "\n"
 
 
+@pytest.mark.slow
 def test_terminal_output_matches_redis_cli(up):
     leader, follower = pty.openpty()
     command = [*STURDIS, "cli", "--target", up.url, "config", "get", "appendonly"]
@@ -84,6 +85,7 @@ def test_waits_for_a_blocking_command(up):
         assert process.communicate()[0] == "later\nx\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     ["subscribe x", "MONITOR", "hello 3", "client reply off", "CLIENT Reply skip", "client reply"],
@@ -113,6 +115,7 @@ def test_a_database_is_chosen_by_the_address(up):
     assert "Traceback" not in answer.stderr
 
 
+@pytest.mark.slow
 def test_a_closed_pipe_is_no_error(up):
     line = f"set -o pipefail; {' '.join(STURDIS)} cli --target {up.url} command | head -1"
     answer = subprocess.run(["bash", "-c", line], capture_output=True, text=True, check=False)
@@ -174,6 +177,7 @@ def test_empty_target_does_not_fall_back_to_up(up, words):
     assert (answer.returncode, error_code(answer)) == (2, "usage.address")
 
 
+@pytest.mark.slow
 def test_ambiguous_up_suggests_the_same_verb_with_a_target():
     ephemeral = ("--ephemeral", "--server", "embedded")
     with running(*ephemeral), running(*ephemeral):

@@ -202,6 +202,7 @@ def python(program, *arguments, **environ):
     return subprocess.run(command, capture_output=True, text=True, check=True, env=environ)
 
 
+@pytest.mark.slow
 def test_the_library_configures_nothing(url):
     program = (
         "import logging, sys; from sturdis.api import call; call(['ping'], sys.argv[1]);"

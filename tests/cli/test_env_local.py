@@ -38,6 +38,7 @@ def test_a_local_file_without_a_server_does_not_hide_the_projects_file(tmp_path)
     assert dotenv.find(tmp_path / "web") == tmp_path / ".env"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_only_commands_that_change_data_repeat_the_address(tmp_path):
     with start_server(tmp_path / "data") as server:

@@ -118,6 +118,7 @@ def test_every_expected_figure_is_counted(scenario, name):
     assert name in of_the_fault(scenario) | of_the_ledger()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", [one for one in DRILLS if one.load], ids=lambda one: one.name)
 def test_fault_and_ledger_figures_have_distinct_names(scenario):
     assert not of_the_fault(scenario) & of_the_ledger(), "the ledger's would be judged instead"

@@ -51,6 +51,7 @@ pairs = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.slow
 def test_imports_nothing_from_the_current_folder(tmp_path):
     for name in ("msgspec", "redis", "sturdis", "uuid"):
         (tmp_path / f"{name}.py").write_text("open('ran', 'w').close()")

@@ -20,6 +20,7 @@ EMBEDDED = RigPlan(server="embedded")
 HALF = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", SERVERS)
 def test_data_survives_kill_and_restart(server, tmp_path):
     with rigged(tmp_path, RigPlan(server=server)) as rig:

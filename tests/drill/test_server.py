@@ -29,6 +29,7 @@ def test_kill_records_preceding_fsyncs(appendonly, tmp_path):
     assert (killed.delayed_fsyncs, killed.fsync_pending) == (0, False)
 
 
+@pytest.mark.slow
 def test_kill_of_unresponsive_server_records_no_observation(tmp_path):
     with (
         start_server(tmp_path / "data", "--appendonly", "yes") as server,

@@ -243,6 +243,7 @@ def test_counts_never_synced_files(preloaded):
     assert took.lost == 5000 - len((preloaded.data / INCREMENT).read_bytes().rstrip(b"\0"))
 
 
+@pytest.mark.slow
 def test_unsynced_jobs_are_at_risk_and_lost_with_their_bytes(tmp_path):
     uuid = "00000000-0000-4000-8000-000000000000"
     seen: set[str] = set()

@@ -147,6 +147,7 @@ def test_added_steps_get_precautions_too():
     assert both.split("\n") == ["look", SAVE, EXPORT, *steps, BRING_BACK, RESTORE, "verify"]
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_restore_precedes_client_restarts_after_a_flush(tmp_path):
     with start_server(tmp_path) as server:

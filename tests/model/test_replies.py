@@ -55,6 +55,7 @@ REPLIES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(REPLIES)
 def test_every_reply_can_be_shown_in_every_form(reply):
     assert isinstance(replies.for_people(reply), str)

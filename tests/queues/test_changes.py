@@ -239,6 +239,7 @@ def test_jobs_stay_visible_to_older_bullmq(server, link, depends):
     assert link.call("ZCARD", queue.key("failed")) == 0
 
 
+@pytest.mark.slow
 def test_restoring_a_prioritized_job_on_older_bullmq_needs_the_release(server, link, tmp_path):
     queue, file = Queue("bull", "mails"), tmp_path / "jobs"
     link.call("HSET", queue.key("meta"), "opts.maxLenEvents", 10_000)

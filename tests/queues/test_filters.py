@@ -79,6 +79,7 @@ def texts_in(value):
     return [value] if isinstance(value, str) else []
 
 
+@pytest.mark.slow
 def test_data_selects_exactly_the_jobs_with_the_value(samples):
     for wanted, _job in samples[:15]:
         for key in "cn":

@@ -50,6 +50,7 @@ def export(server, tmp_path):
     return tmp_path / "jobs.jsonl"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_version", [True, False])
 def test_jobs_are_restored_with_version_1_and_without(has_version, server, export):
     lines = [*map(json.loads, export.read_text().splitlines())]

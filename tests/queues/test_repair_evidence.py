@@ -161,6 +161,7 @@ def test_advised_repair_of_queue_named_yes_still_prompts_and_is_scoped(link):
     assert link.call("KEYS", "*:logs") == (b"bull:other:7:logs",)
 
 
+@pytest.mark.slow
 def test_advice_on_a_job_names_its_database(link):
     job = f"repeat:removed:{now_ms() + HOUR_MS}"
     add(link, job, "waiting-children")  # a namesake, which must stay

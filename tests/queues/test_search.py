@@ -87,6 +87,7 @@ def test_names_unread_at_timeout_are_a_gap(server):
     assert (names, coverage.gaps) == ([], ("1 possible queue was not read",))
 
 
+@pytest.mark.slow
 def test_any_cluster_node_finds_all_queues_and_a_dead_master_is_a_gap(tmp_path):
     with clustered(tmp_path, binaries.find_embedded(), replicas=1) as servers:
         for name in ("{a}", "{b}"):

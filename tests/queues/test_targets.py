@@ -101,6 +101,7 @@ def test_changing_tasks_reach_the_master_of_each_queue(cluster, tmp_path):
     assert other.call("LLEN", "bull:{a}:wait") == 0
 
 
+@pytest.mark.slow
 def test_probe_and_advise_cover_all_masters(cluster):
     at = url(cluster[0])
     probed = told("probe", at, *NAMES, "a", "--seconds", "1s", status=1)["queues"]
@@ -221,6 +222,7 @@ def test_probe_with_a_context_fails_without_a_kubeconfig(tmp_path):
     assert error_code(sturdis("probe", "mails", "--context", "prod", env=env)) == "cluster.none"
 
 
+@pytest.mark.slow
 def test_probe_reports_missing_queue_with_a_hint(tmp_path):
     with start_server(tmp_path / "data") as server:
         add_queue(server, "mails", db=2)

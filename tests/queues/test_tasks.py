@@ -197,6 +197,7 @@ def test_jobs_are_found_by_their_data_and_retried_or_removed(server, tmp_path):
     assert refusal(tmp_path, "restore", "other", "--yes", "--target", url(server)) == "usage"
 
 
+@pytest.mark.slow
 def test_jobs_are_restored_to_their_database(server, tmp_path):
     finish(server, "mails", 12)
     keys = server.call("KEYS", "*")
@@ -291,6 +292,7 @@ def test_reports_memory_by_queue_state_and_prefix(server, tmp_path):
     assert 500_000 < sizes["other keys cache:*"] < 700_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("option", ["--where", "--reason", "--name"])
 @pytest.mark.parametrize("verb", ["retry", "remove", "promote", "find"])
 def test_an_empty_condition_does_not_select_all_jobs(verb, option):

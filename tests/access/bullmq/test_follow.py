@@ -103,6 +103,7 @@ def test_an_interrupted_subscription_is_a_gap(server, masters):
         assert read(follower, masters) + read(follower, masters) == [("unsubscribed", [])]
 
 
+@pytest.mark.slow
 def test_a_cluster_is_read_slot_by_slot(tmp_path):
     names = [Queue("bull", f"{{{letter}}}") for letter in "abcd"]
     with clustered(tmp_path, binaries.find_embedded()) as servers:

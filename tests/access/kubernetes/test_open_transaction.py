@@ -48,6 +48,7 @@ def test_later_writes_survive_only_after_a_rewrite(tmp_path, rewrites):
         assert server.call("GET", "later") == (b"1" if rewrites else None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shell", shells.SHELLS)
 def test_finds_the_first_transaction_without_exec_whatever_the_values(tmp_path, shell):
     parts, chance = tmp_path / "appendonlydir", random.Random(1)  # noqa: S311

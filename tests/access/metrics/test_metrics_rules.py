@@ -94,6 +94,7 @@ def test_reports_busiest_queues_when_over_the_limit():
 TEXT = strategies.text(strategies.characters(codec="utf-8"))
 
 
+@pytest.mark.slow
 @hypothesis.given(
     value=strategies.floats(allow_nan=False) | strategies.integers(-(2**53), 2**53),
     labels=strategies.tuples(TEXT, TEXT),

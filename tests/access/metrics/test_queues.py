@@ -197,6 +197,7 @@ def test_next_search_sees_added_and_removed_queues(tmp_path):
         wait_until(lambda: scraped(reader).states(**MAILS) == {}, "the end of the queue")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_scrapes_do_not_scan_keys(tmp_path):
     with start_server(tmp_path / "data") as server, source(server, search_seconds=600) as reader:

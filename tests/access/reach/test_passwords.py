@@ -135,6 +135,7 @@ def test_suggested_commands_prompt_for_the_password_again(closed, tmp_path):
     assert SECRET not in asked + read
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", [("status",), (), ("up", "--ephemeral", "--"), ("repair",)])
 @pytest.mark.parametrize("address", ["redis://:s3/cr@et@h", "unix://app:s3/cr@et@/r.sock"])
 def test_a_mistyped_command_is_not_repeated_with_its_password(verb, address):

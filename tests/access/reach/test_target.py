@@ -166,6 +166,7 @@ FILE = st.none() | st.text(
 )
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(["redis://u:s3cr3t@[::1]:1/2", "rediss://h", "unix://:s3cr3t@/a%20%27b?db=1"]),
     st.builds(Tls, ca=FILE),

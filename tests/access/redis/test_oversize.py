@@ -63,6 +63,7 @@ def follow_both(link):
         return completions, follower.unread
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", LIMITS)
 @pytest.mark.parametrize("user", ["default", "reader"])
 def test_events_are_read_under_a_limit_on_client_buffers(server, setting, user):
@@ -172,6 +173,7 @@ def test_doctor_does_not_take_a_broken_connection_for_a_server_without_queues(se
     assert headline.startswith("Could not check")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lines", "is_safe"),
     [

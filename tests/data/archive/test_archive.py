@@ -123,6 +123,7 @@ def test_no_stored_job_is_lost_when_server_and_archiver_are_killed(language, sto
     assert known.isdisjoint(loss.entry.uuid for loss in ledger.losses(account))
 
 
+@pytest.mark.slow
 def test_a_restart_begins_a_chain_and_both_are_kept(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS) as server:
         write(server, 1)
@@ -366,6 +367,7 @@ def test_every_flipped_bit_is_found(store, tmp_path):
         path.write_bytes(content)
 
 
+@pytest.mark.slow
 def test_interrupted_first_snapshot_is_retried(store, tmp_path):
     with start_server(tmp_path / "live", *SETTINGS, "--rdb-key-save-delay", "10000000") as server:
         write(server, 1)
@@ -381,6 +383,7 @@ def test_interrupted_first_snapshot_is_retried(store, tmp_path):
             assert archiver.next(Followed).anew
 
 
+@pytest.mark.slow
 def test_an_idle_server_costs_nothing_and_stops_at_once(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
     with live as server, archiving(server, store) as archiver:
@@ -399,6 +402,7 @@ def test_an_idle_server_costs_nothing_and_stops_at_once(store, tmp_path):
         assert "replicas to catch up" not in log.partition("SIGTERM")[2].partition("lag")[2]
 
 
+@pytest.mark.slow
 def test_small_segments_are_merged_and_then_removed(store, tmp_path):
     live = start_server(tmp_path / "live", *SETTINGS)
     with live as server, archiving(server, store, kept_seconds=0) as archiver:

@@ -92,6 +92,7 @@ def test_a_running_archiver_replaces_the_chain_that_verify_found_damaged(site, k
     assert any(site.folder.glob(f"*/{layout.DAMAGED}")) == (kind == layout.RECORD)
 
 
+@pytest.mark.slow
 def test_damage_counts_only_while_the_latest_point_needs_the_object(site):
     with archiving(site.server, site.store) as archiver:
         archiver.next(Followed)

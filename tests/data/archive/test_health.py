@@ -51,6 +51,7 @@ def write(server, *words):
     wait_until_stored(server)
 
 
+@pytest.mark.slow
 def test_stale_store_fails_despite_matching_counts(server, store, tmp_path):
     with archiving(server, store) as archiver:
         archiver.next(Followed)
@@ -100,6 +101,7 @@ def test_a_replica_is_archived_in_its_database_and_fails_without_its_master(
         assert digest(again) == expected
 
 
+@pytest.mark.slow
 def test_a_silent_link_is_replaced_and_an_idle_one_is_kept(server, store):
     with BadLink(server.port) as link, archiving(link.port, store, quiet=0.2) as archiver:
         archiver.next(Followed)

@@ -76,6 +76,7 @@ def test_round_lists_the_store_once_each_for_proof_and_pruning(server, store):
     assert before.after(outcome) == read_baseline(store) != before
 
 
+@pytest.mark.slow
 def test_nothing_is_pruned_without_a_retention_or_after_a_failed_proof(server, store):
     def one_round(keep):
         before = set(store.objects())

@@ -49,6 +49,7 @@ def test_keeps_the_data_of_another_server(place, tmp_path):
     assert kept <= dict(store.objects()).keys()
 
 
+@pytest.mark.slow
 def test_prunes_nothing_if_the_remaining_snapshot_is_damaged(place, tmp_path):
     store = open_store(place.as_uri())
     with start_server(tmp_path / "data", *SETTINGS) as server:

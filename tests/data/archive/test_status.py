@@ -132,6 +132,7 @@ def test_status_allows_for_the_archivers_write_delay(server, store):
     assert lease.read(store).is_running is False
 
 
+@pytest.mark.slow
 @embedded
 def test_a_snapshot_inside_the_last_merged_object_hides_no_writes(server, store):
     with archiving(server, store) as archiver:

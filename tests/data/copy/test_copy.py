@@ -141,6 +141,7 @@ def test_next_copy_cleans_up_after_a_killed_one(tmp_path):
         assert names == {"appendonlydir", "server.json"}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("mounts")
 def test_copies_into_the_root_of_a_volume(tmp_path):
     volume = tmp_path / "volume"

@@ -251,6 +251,7 @@ def test_lock_expiring_during_the_copy_is_not_a_client_write(tmp_path):
 LIBRARY = "#!lua name=mails\n{api}.register_function('answer', function() return 42 end)"
 
 
+@pytest.mark.slow
 def test_functions_are_copied_and_missing_users_named(tmp_path):
     with two_servers(tmp_path) as (old, new):
         old.call("FUNCTION", "LOAD", LIBRARY.format(api="redis"))

@@ -69,6 +69,7 @@ def test_rejects_target_with_data(source, target):
     require_refused(source, target, "migrate.not_empty", "the new server is not empty")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("side", "options"), [(0, ()), (1, ()), (0, ("--abort",)), (1, ("--confirm",))]
 )
@@ -149,6 +150,7 @@ def test_rejects_target_without_aof(source, target):
         source.call("CONFIG", "SET", "appendonly", "no")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--abort",)])
 def test_rejects_unrelated_replica(options, source, target):
     target.call("REPLICAOF", LOOPBACK, source.port)
@@ -288,6 +290,7 @@ def test_handles_target_crash_after_the_source_is_closed(tmp_path):
         assert service.target == old.port
 
 
+@pytest.mark.slow
 def test_rejects_another_target_during_a_migration(source, target, tmp_path):
     with contextlib.ExitStack() as third, Service(source) as service:
         service.at_hold = _give_up

@@ -140,6 +140,7 @@ def test_an_empty_base_is_lost(tmp_path):
     assert repaired.plan.keys_after == {0: 1}
 
 
+@pytest.mark.slow
 @embedded
 @pytest.mark.parametrize("first", [b"*", b"#"])
 def test_corrects_byte_that_makes_a_base_look_like_a_command(first, tmp_path):

@@ -75,6 +75,7 @@ def test_sentinel_folder_requires_choosing_a_server(data, tmp_path):
     assert f"sturdis repair {group}/server-N\n" in answer.stderr
 
 
+@pytest.mark.slow
 def test_the_advice_keeps_the_server_and_the_backup_that_were_named(data, tmp_path):
     options = ("--server", "embedded", "--keep", str(tmp_path / "backup"))
     asked = sturdis("repair", str(data), *options)

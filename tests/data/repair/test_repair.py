@@ -65,6 +65,7 @@ def with_base(path: Path, server: str, *, keys: int = 300) -> Path:
     return base
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_corrects_one_wrong_command_byte(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server, flipped(WHOLE, len(HEAD) + 20))
@@ -176,6 +177,7 @@ def test_rebuilds_lost_manifest(server, tmp_path):
         assert life.call("ZCARD", "bull:mails:completed") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_reports_lost_base(server, tmp_path):
     data = damaged.folder(tmp_path / "data", server)
@@ -235,6 +237,7 @@ def test_a_dry_run_shows_the_plan_and_touches_nothing(server, tmp_path):
     assert damaged.contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_changes_nothing_without_confirmation(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)
@@ -280,6 +283,7 @@ def test_job_without_payload_reaches_no_worker(server, tmp_path):
     assert plan.after["bull:mails"] == {"orphaned": 1, "wait": 7}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ONE)
 def test_the_copy_can_be_kept_elsewhere(server, tmp_path):
     data = damaged.damaged(tmp_path / "data", server)

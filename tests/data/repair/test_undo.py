@@ -43,6 +43,7 @@ def test_undo_restores_every_byte_and_is_idempotent(has_manifest, tmp_path):
     assert damaged.repair(data, EMBEDDED).done, "it can be repaired again"
 
 
+@pytest.mark.slow
 def test_later_writes_are_set_aside(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = of_server(data)
@@ -57,6 +58,7 @@ def test_later_writes_are_set_aside(tmp_path):
         assert life.call("GET", "since") == b"1"
 
 
+@pytest.mark.slow
 def test_undoes_repair_killed_after_its_last_change(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     before = of_server(data)
@@ -66,6 +68,7 @@ def test_undoes_repair_killed_after_its_last_change(tmp_path):
     assert of_server(data) == before
 
 
+@pytest.mark.slow
 def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     (data / PARTS).rename(tmp_path / "disk")
@@ -78,6 +81,7 @@ def test_files_on_another_disk_are_copied_and_not_linked(tmp_path):
     assert {path.name: path.read_bytes() for path in (tmp_path / "disk").iterdir()} == before
 
 
+@pytest.mark.slow
 def test_changes_nothing_without_the_backup(tmp_path):
     data = damaged.damaged(tmp_path / "data", EMBEDDED)
     damaged.repair(data, EMBEDDED)

@@ -53,6 +53,7 @@ def test_each_doubt_is_named(doubt):
     assert doubt in obstacle(doubt)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_no_doubt_cancels_another(seed):
     chance = random.Random(seed)  # noqa: S311  a seed

@@ -125,6 +125,7 @@ def test_an_unknown_command_fails_the_status_and_the_restore_test(product, tmp_p
     assert f"{product}-server>=9.9" in failure.value.do
 
 
+@pytest.mark.slow
 @each_product
 def test_doctor_reads_a_newer_data_directory_and_up_refuses_to_downgrade(product, tmp_path):
     with running_newer(product, tmp_path):

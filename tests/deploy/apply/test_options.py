@@ -9,6 +9,7 @@ from tests.support.running import error_code, sturdis
 NOWHERE = {"KUBECONFIG": "/nonexistent/config"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["apply", "grow"])
 @pytest.mark.parametrize("seconds", ["nan", "inf", "-inf", "-1", "soon"])
 def test_rejects_invalid_wait_time(verb, seconds):

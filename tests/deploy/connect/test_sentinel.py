@@ -54,6 +54,7 @@ def test_clients_survive_sentinel_loss_failover_and_full_restart(tmp_path):
                 assert not ledger.losses(loads.account(again.master, log))
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_the_connection_of_a_running_deployment_names_its_sentinels(tmp_path):
     with deployment(tmp_path / "data", "--server", "embedded") as deployed:

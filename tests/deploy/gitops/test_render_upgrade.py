@@ -27,6 +27,7 @@ def base_of(words: tuple[str, ...]) -> str:
     return (Path(words[-1]) / BASE).read_text()
 
 
+@pytest.mark.slow
 def test_tree_is_unchanged_until_the_upgrade_is_confirmed(words):
     before = base_of(words)
     done = sturdis(*words)
@@ -37,6 +38,7 @@ def test_tree_is_unchanged_until_the_upgrade_is_confirmed(words):
     assert "redis:7.0.15" in base_of(words)
 
 
+@pytest.mark.slow
 def test_check_reports_the_upgrade_with_the_diff(words):
     done = sturdis(*words, "--check")
     assert done.returncode == 1
@@ -46,6 +48,7 @@ def test_check_reports_the_upgrade_with_the_diff(words):
     assert NEVER in told["problems"]
 
 
+@pytest.mark.slow
 def test_irreversible_upgrade_is_written_with_a_note(words):
     spec = Path(words[2])
     assert sturdis(*words, "--yes").returncode == 0

@@ -66,6 +66,7 @@ environments: {{stage: {{}}, prod: {{storage: {{size: {prod}}}}}}}
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("environment", "before", "after"),
     [

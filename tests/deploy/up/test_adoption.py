@@ -78,6 +78,7 @@ def test_lock_detects_dead_up_despite_pid_reuse(left_behind, tmp_path):
     assert f"saves its data first:\n    kill {pid}\n" in answer.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_adopted_server_keeps_running_under_supervision(left_behind, tmp_path):
     up, pid = left_behind

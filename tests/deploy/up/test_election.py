@@ -114,6 +114,7 @@ def test_replicas_do_not_sync_from_a_master_changed_after_election(data, tmp_pat
         )
 
 
+@pytest.mark.slow
 def test_replaced_base_invalidates_the_election(data):
     folder = data / "server-1"
     elected = ElectedData(holdings.read(folder), holdings.closed_files(folder))

@@ -79,6 +79,7 @@ def test_aof_cannot_load_a_library(verb, data):
     assert "not caused by an interrupted write" in answer.stderr or "Removing " in answer.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["*.base.rdb", "*.incr.aof"])
 def test_aof_cannot_disable_the_password(file, data, tmp_path):
     elsewhere = {**os.environ, "XDG_STATE_HOME": str(tmp_path / "state")}

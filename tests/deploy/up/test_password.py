@@ -39,6 +39,7 @@ def test_listening_beyond_this_machine_needs_a_password(tmp_path):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_listens_externally_with_a_password(password_file):
     options = ("--ephemeral", "--server", "embedded", "--bind", "0.0.0.0")
     with running(*options, "--password-file", password_file) as up:

@@ -84,6 +84,7 @@ def reachable(*, command: bool) -> dict[Node, list[tuple[Event, Node, tuple[Acti
     return edges
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", [False, True])
 def test_invariants_hold_for_every_event_order(command):
     edges = reachable(command=command)

@@ -122,6 +122,7 @@ def test_killed_child_gives_the_shell_exit_status():
     assert answer.returncode == 128 + 9
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_signal_is_forwarded_to_the_child(tmp_path):
     script = "trap 'echo told; exit 5' TERM; echo started; while :; do sleep 0.1; done"
@@ -193,6 +194,7 @@ def test_reports_forced_kill(tmp_path):
     assert error["what"] == "the server was killed by signal 9 while shutting down"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_signal_before_startup_leaves_no_folder(tmp_path):
     slow = tmp_path / "slow-server"

@@ -133,6 +133,7 @@ def test_custom_named_aof_wins_over_an_old_snapshot(tmp_path):
         assert server.call("DBSIZE") == 9
 
 
+@pytest.mark.slow
 def test_custom_named_manifest_is_not_reported_missing(tmp_path):
     data, copy = tmp_path / "data", tmp_path / "copy"
     with start_server(data, *AOF, "--appendfilename", "other.aof") as server:
@@ -168,6 +169,7 @@ def _is_rewritten(up: Up) -> bool:
     return {"aof_rewrite_in_progress:0", "aof_rewrites:1"} <= {*told}
 
 
+@pytest.mark.slow
 def test_up_has_every_database_that_the_data_uses(tmp_path):
     """With fewer, the FLUSHDB that a server loads would empty another one."""
     data = tmp_path / "data"

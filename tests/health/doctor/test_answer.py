@@ -172,6 +172,7 @@ def test_checks_are_accepted_per_queue_across_masters():
         assert report.accepting(ignore.parse(["*:audit", "*:mails"])).verdict is Verdict.PASS
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 def test_risk_of_1000_queues_is_folded():
     names = [f"q{number}" for number in range(1_000)]

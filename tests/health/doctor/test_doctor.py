@@ -55,6 +55,7 @@ def test_healthy_deployment_under_load_has_no_findings(tmp_path):
                 assert not files.problems
 
 
+@pytest.mark.slow
 def test_uses_the_password_without_printing_it(tmp_path):
     secret = tmp_path / "password"
     secret.write_text("not to be shown\n")
@@ -129,6 +130,7 @@ def completed_jobs(server: Server) -> int:
     return sum(int(str(server.call("ZCARD", f"bull:{name}:completed"))) for name in QUEUES)
 
 
+@pytest.mark.slow
 def test_reports_expensive_connections(server):
     with contextlib.ExitStack() as open_ones:
         watching = open_ones.enter_context(socket.create_connection((LOOPBACK, server.port)))

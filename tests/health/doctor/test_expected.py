@@ -84,6 +84,7 @@ AMISS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_doctor_reports_only_what_is_not_expected(url):
     findings = {one.queue: one for one in run.doctor(url, expect=STATED).found if one.queue}

@@ -95,6 +95,7 @@ def test_verbose_only_adds(seed):
     assert verbose.split("\n")[0] == screen_of(result).split("\n")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_lost_jobs_and_their_restore_come_first(seed):
     result = generated(seed)

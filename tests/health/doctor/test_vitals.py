@@ -101,6 +101,7 @@ def test_a_scheduler_is_unusual_if_its_rate_or_its_pending_jobs_are(seed):
     assert is_unusual == (pending > 1 or factor in (0.1, 10))
 
 
+@pytest.mark.slow
 @pytest.mark.pure
 @pytest.mark.parametrize("workers", [[], [WORKER]])
 @pytest.mark.parametrize("longest", [None, 1, 30, 300])

@@ -113,6 +113,7 @@ def test_metrics_that_come_too_late_are_unknown():
     assert finding(slow, "metrics").do.endswith(":\n  curl -s http://x")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("facts", "check"),
     [

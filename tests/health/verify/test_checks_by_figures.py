@@ -90,6 +90,7 @@ def test_disk_fails_below_one_rewrite_and_warns_below_two(free, base, dataset):
     assert finding(facts, "persistence.disk").verdict is expected
 
 
+@pytest.mark.slow
 @given(connected=COUNTS, most=st.integers(1, 100_000), rejected=COUNTS)
 def test_clients_are_judged_by_usage_and_rejections(connected, most, rejected):
     facts = informed(connected_clients=connected, maxclients=most, rejected_connections=rejected)

@@ -48,6 +48,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(JSON, st.dictionaries(st.sampled_from(["p", "q"]), JSON))
 def test_extra_fields_are_not_drift(wanted, beside):
     live = copy.deepcopy(wanted)

@@ -75,6 +75,7 @@ def test_missing_hash_tag_matters_only_in_a_cluster(tmp_path):
         assert asked["load"]["queues"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_queue_is_probed_on_its_own_node(tmp_path):
     with clustered(tmp_path, EMBEDDED) as (one, other):

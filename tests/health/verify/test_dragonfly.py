@@ -52,6 +52,7 @@ def test_startup_flags_decide_bullmq_compatibility(tmp_path, mode, more):
     assert found == BY_NATURE | more
 
 
+@pytest.mark.slow
 def test_reports_queues_that_need_a_hash_tag(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
         for name in ("mails", "{sms}"):
@@ -62,6 +63,7 @@ def test_reports_queues_that_need_a_hash_tag(tmp_path):
     assert names["seen"] == "no hash tag: bull:mails"
 
 
+@pytest.mark.slow
 def test_missing_aof_is_the_worst_finding(tmp_path):
     with dragonfly.standing_in(tmp_path) as url:
         found = json.loads(sturdis("doctor", "--json", url).stdout)

@@ -124,6 +124,7 @@ def test_uses_run_age_without_client_list(tmp_path):
         assert keys(server) == {REGISTER.encode(), young.encode()}
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_many_leftovers_are_removed_over_several_runs(tmp_path):
     with start_server(tmp_path) as server:

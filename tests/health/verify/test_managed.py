@@ -67,6 +67,7 @@ def server(tmp_path_factory):
         yield server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shown", [(), (b"timeout", b"maxmemory", b"dir")], ids=["none", "some"])
 @pytest.mark.parametrize("way", DECLINED)
 def test_finds_policy_for_any_config_get_error(server, way, shown):

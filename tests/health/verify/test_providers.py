@@ -284,6 +284,7 @@ def test_verbs_work_without_memory_client_or_keyless_scripts(tmp_path):
         assert new.call("LLEN", "bull:mails:wait") == 3
 
 
+@pytest.mark.slow
 @with_server
 def test_restore_counts_clients_without_client_list(tmp_path):
     with start_server(tmp_path) as own, refusing(own.port, "client") as proxy:

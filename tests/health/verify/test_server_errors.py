@@ -247,6 +247,7 @@ def test_reports_client_without_password_but_not_a_health_check(server):
     assert_jobs_flow(url)
 
 
+@pytest.mark.slow
 def test_reports_wrong_password_without_showing_it(server):
     swapped = replace(Address(LOOPBACK, server.port), username="s3cret", password="app")
     for _ in range(3):

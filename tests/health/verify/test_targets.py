@@ -61,6 +61,7 @@ def test_an_address_is_checked_as_it_is(plain):
     assert found == without_unavailable(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_foreign_server_is_not_written_to_or_compared_with_a_spec(tmp_path):
     (tmp_path / "sturdis.yaml").write_text("persistence: {fsync: always}\n")
@@ -175,6 +176,7 @@ def test_password_from_the_environment_is_never_shown(tmp_path):
         assert "s3cr3t" not in given.stdout + given.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_reads_password_of_a_running_up_from_the_environment():
     with running("--ephemeral", "--server", "embedded") as up:
@@ -192,6 +194,7 @@ def test_recognises_up_by_any_local_host_name():
         assert aim.running.at.url == up.url
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_scrape_ignores_proxies():
     with running("--ephemeral", "--server", "embedded"):

@@ -86,6 +86,7 @@ def test_full_memory_fails_write_checks_and_leaves_nothing():
         assert up.cli("dbsize") == "0"
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_read_only_server_fails_write_checks():
     with running("--ephemeral", "--server", "embedded") as up:

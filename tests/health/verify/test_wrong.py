@@ -106,6 +106,7 @@ def test_wrong_startup_option_affects_only_its_check(tmp_path, settings, expecte
         assert troubles(server.port, spec=SPEC) == without_unavailable(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", SERVERS)
 def test_known_defect_warns_without_a_guard(tmp_path, program):
     torn = binaries.inspect(program).version < (9, 1, 2)
@@ -303,6 +304,7 @@ def test_reports_disk_too_full_for_a_rewrite(tmp_path, room, verdict):
     }, answer
 
 
+@pytest.mark.slow
 def test_failover_is_not_a_settings_change(tmp_path):
     quick = (*WELL, "--repl-diskless-sync-delay", "0")
     with start_server(tmp_path / "master", *quick) as master:

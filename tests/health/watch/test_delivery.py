@@ -18,6 +18,7 @@ from tests.support.tls_servers import Authority
 from tests.support.watching import hook
 
 
+@pytest.mark.slow
 def test_each_destination_gets_one_message_from_options_files_and_variables(tmp_path):
     with hook() as plain, hook() as of_apprise:
         file = tmp_path / "urls"
@@ -136,6 +137,7 @@ def test_discord_gets_the_post_in_the_thread_of_its_url(start, query):
     assert discord.paths == [f"/{webhook}{query}"]
 
 
+@pytest.mark.slow
 @LOADS_APPRISE
 @pytest.mark.parametrize("fixed_limit", [2_000, 7_800])
 def test_ntfy_gets_its_message_if_apprise_makes_the_limit_read_only(fixed_limit):

@@ -21,6 +21,7 @@ def test_point_keeps_its_worst_round_and_gaps_are_preserved(tmp_path):
     assert [point for _at, point in history.memory(DAY, WEEK + 900)] == [(4, 9), None, (2, 9)]
 
 
+@pytest.mark.slow
 def test_the_file_stops_growing(tmp_path):
     path, sizes = tmp_path / "history.db", []
     history = History(path, 6 * HOUR)

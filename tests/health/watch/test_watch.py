@@ -268,6 +268,7 @@ def test_failing_resolves_on_new_completions_and_lists_leftovers(server, tmp_pat
     )
 
 
+@pytest.mark.slow
 def test_ignores_failures_from_before_the_watch(server, tmp_path):
     server.call_all(waiting("mails", 20))
     server.call("DEL", "bull:mails:wait")

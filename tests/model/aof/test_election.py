@@ -179,6 +179,7 @@ def test_no_fault_sequence_discards_writes_or_elects_a_stale_member():
     assert min(seen[outcome] for outcome in ("replaced", "kept", "elected", "undecided")) > 100
 
 
+@pytest.mark.slow
 @given(st.from_regex(r"[a-z][a-z0-9-]{0,40}", fullmatch=True), st.integers(1, 65535))
 def test_a_new_sentinel_conf_names_the_master(name, port):
     me, peer = Peer(1, "a" * 40), Peer(2, "b" * 40)

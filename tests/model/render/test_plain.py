@@ -41,6 +41,7 @@ PASSWORD_AND_TLS = "access: {passwordSecret: auth, tlsSecret: tls}"
 VARIANTS = ("", PASSWORD_AND_TLS, f"{PASSWORD_AND_TLS}\nengine: {{kind: valkey}}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("more", VARIANTS)
 def test_renders_at_most_300_lines_and_three_alerts(more, tmp_path):
     spec = tmp_path / "sturdis.yaml"

@@ -48,6 +48,7 @@ def test_checksums_match_sha256sum(spec):
     assert checked.returncode == 0
 
 
+@pytest.mark.slow
 def test_check_shows_the_diff_and_writes_nothing(spec):
     sturdis("render", "-o", "out")
     assert sturdis("render", "-o", "out", "--check").returncode == 0
@@ -67,6 +68,7 @@ def test_check_of_an_empty_folder_fails_and_makes_nothing(spec):
     assert not (spec / "none").exists()
 
 
+@pytest.mark.slow
 def test_rendered_files_are_replaced_and_removed_without_a_prompt(spec):
     sturdis("render", "-o", "out")
     (spec / "sturdis.yaml").write_text(SPEC + "monitoring: {rules: false}\n")
@@ -185,6 +187,7 @@ def test_stdout_gives_json_for_programs(spec):
     assert "StatefulSet" in [one["kind"] for one in printed]
 
 
+@pytest.mark.slow
 def test_binary_file_is_reported_and_replaced_on_confirmation(spec):
     sturdis("render", "-o", "out")
     spoilt = spec / "out" / APPLICATION

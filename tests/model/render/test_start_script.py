@@ -149,6 +149,7 @@ def test_single_server_rejects_a_sentinel_members_volume(shell, data):
     assert contents(data) == files
 
 
+@pytest.mark.slow
 @one_server
 @every_shell
 def test_command_names_are_scanned_once_per_pod(shell, data):

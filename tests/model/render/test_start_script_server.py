@@ -248,6 +248,7 @@ def test_new_password_is_added_without_a_restart(guarded):
     assert f"default {digest('new')}" in inside(guarded, logins.SHOW, *users)
 
 
+@pytest.mark.slow
 @every_server
 @pytest.mark.tier("dash")
 def test_a_password_that_is_being_replaced_survives_a_restart(dash, tmp_path):

@@ -35,6 +35,7 @@ def test_shows_environment_with_the_origin_of_each_value(spec):
     assert json.loads(as_json)["memory"]["limit"] == "256Mi"
 
 
+@pytest.mark.slow
 def test_json_is_itself_a_spec(spec):
     as_json = sturdis("spec", "show", "--spec", str(spec), "--json").stdout
     again = spec.with_name("again.yaml")
@@ -45,6 +46,7 @@ def test_json_is_itself_a_spec(spec):
     assert json.loads(sturdis("spec", "schema", "--json").stdout) == schema
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", [("spec", "show"), ("up", "--ephemeral"), ("verify",)])
 def test_rejects_unknown_environment_before_running(verb, spec):
     answer = sturdis(*verb, "--spec", str(spec), "--env", "prdo")
@@ -54,6 +56,7 @@ def test_rejects_unknown_environment_before_running(verb, spec):
     assert "if you meant prod, pass --env prod" in of_the_defaults.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.tier("embedded")
 def test_up_runs_an_environment(spec):
     chosen = ("--spec", str(spec), "--env", "prod", "--server", "embedded")

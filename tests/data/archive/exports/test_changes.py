@@ -211,6 +211,7 @@ def test_a_change_without_an_event_waits_for_the_next_full_export(site):
     assert (data(), site.last.full_ms) == ('{"new":1}', None)
 
 
+@pytest.mark.slow
 def test_jobs_that_are_written_or_moved_without_an_event_are_exported(site):
     plant(site.server, "mails", 3)
     site.export()

@@ -51,6 +51,7 @@ def test_jobs_that_left_without_an_event_are_explained(signs, kind):
     assert explain(Silence(**usual | signs)) == kind
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(["added", *sorted(MOVES - {"removed"})]), st.sampled_from("abc"))

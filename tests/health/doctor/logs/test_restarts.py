@@ -30,6 +30,7 @@ def ids(lines, server=None):
     return [finding.id for finding in judged(lines, server).found]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_only_three_close_starts_without_a_shutdown_are_a_loop(seed):
     chance = random.Random(seed)  # noqa: S311

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.pure
 MODULES = ROOT / "tests/bullmq/node_modules"
 
 
+@pytest.mark.slow
 def test_each_message_is_found_as_its_kind():
     missed = [
         message.text
@@ -55,6 +56,7 @@ def test_table_covers_the_errors_of_other_commands():
             assert providers.is_command_quota(f"ERR {message.text}")
 
 
+@pytest.mark.slow
 @pytest.mark.tier("older-bullmq")
 def test_messages_match_client_sources():
     checked = 0
