@@ -66,15 +66,13 @@ def test_no_command_causes_the_first_eviction(row, lowest, home):
             assert evicted(server) == 0, (line, free)
 
 
-@pytest.mark.parametrize(
-    "fix", [r"raise (maxmemory) to at least (\w+)", r"set (latency-\w+) to (no)"]
-)
-def test_each_suggested_setting_lets_the_command_run(server, fix):
+def test_the_suggested_setting_lets_the_command_run(server):
     fill(server, "allkeys-lru", 400_000)
     error = json.loads(run(server, "archive run store --json").stdout)["error"]
     assert error["code"] == "target.nearly_full"
 
-    setting, value = re.search(fix, error["do"]).groups()
+    assert "latency-tracking" not in error["do"]  # turning it off frees no memory
+    setting, value = re.search(r"raise (maxmemory) to at least (\w+)", error["do"]).groups()
     url = f"redis://{LOOPBACK}:{server.port}"
     assert sturdis("cli", url, "config", "set", setting, value).returncode == 0
 

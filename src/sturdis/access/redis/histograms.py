@@ -58,7 +58,10 @@ def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRi
         f"{human_bytes(needed)} of latency statistics for the commands that Sturdis sends"
     )
     enough_mb = ((counted_memory(info) + needed) >> 20) + 2
-    fix = f"raise maxmemory to at least {enough_mb}mb, or set latency-tracking to no"
+    fix = f"raise maxmemory to at least {enough_mb}mb"
+    # Without the histograms, our connections and replies can still cause an eviction.
+    if not _can_evict(info):
+        fix += ", or set latency-tracking to no"
 
     # A server that is already evicting keys must still be diagnosed, watched and backed up.
     refusal = None
