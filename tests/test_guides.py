@@ -42,6 +42,7 @@ def findings(svg: str) -> list[str]:
     ).split()
 
 
+@pytest.mark.tier("proc")
 def test_the_picture_shows_what_verify_prints():
     shown = findings((ROOT / "docs/picture.svg").read_text())
     assert "Fix:" in shown

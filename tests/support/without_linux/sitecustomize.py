@@ -7,6 +7,7 @@ The standard library still sees Linux, because it would otherwise load modules t
 import os
 import resource
 import sys
+from types import ModuleType
 
 LINUX_ONLY = {
     os: ("fdatasync", "memfd_create", "pidfd_open", "pipe2", "posix_fadvise", "posix_fallocate"),
@@ -19,7 +20,11 @@ BINARY_LOOKUP = "sturdis.access.local.binaries"
 """The module that selects the embedded server, which must be the Linux build."""
 
 
-class SysModule(type(sys)):
+class SysModule(ModuleType):
+    def __new__(cls, *args):
+        # importlib creates every module with `type(sys)`.
+        return ModuleType(*args)
+
     @property
     def platform(self) -> str:
         caller = sys._getframe(1).f_globals.get("__name__", "")  # noqa: SLF001
