@@ -38,8 +38,6 @@ hypothesis.settings.load_profile("sturdis")
 # depend on which tests ran before, and parsing those modules takes seconds. There is no setting.
 providers.is_local_module_file = lambda _path: False
 
-PROCESSES_A_CORE = 3
-
 LONG = tuple(
     f"tests/{path}"
     for path in (
@@ -63,9 +61,10 @@ LONGEST = tuple(f"tests/cluster/test_{name}.py" for name in ("gitops", "monitori
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """Return the number of processes for `-n auto`: most tests wait for a server's answer."""
-    return max(4, PROCESSES_A_CORE * (os.cpu_count() or 1))
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Return the number of processes for `-n auto`: docs/decisions/tests.md#processes."""
+    per_core = 2.5 if config.getoption("quick") else 3
+    return max(4, int(per_core * (os.cpu_count() or 1)))
 
 
 def pytest_configure(config: pytest.Config) -> None:
