@@ -102,3 +102,17 @@ def test_a_stale_page_invents_no_key_and_mixes_no_jobs(seed):
     for start in range(600):
         damaged = data[:PAGE] + older[start : start + PAGE] + data[2 * PAGE :]
         assert not untrue(records(damaged), truth), start
+
+
+@pytest.mark.parametrize("second_byte", [0x01, 0x02, 0xC0, 0xC1, 0xC2])
+def test_the_rest_of_a_damaged_expiry_is_not_a_record(second_byte):
+    """The low bytes of a time can be any type, followed by a short key or an integer key."""
+    lock = record(STRING, b"bull:mails:7:lock", string(b"worker:0"))
+    for first_byte in range(0x21):
+        expiry = b"\xfc" + bytes([first_byte, second_byte]) + b"\x88\xcd\xa2\x01\x00\x00"
+        data = with_keys(b"REDIS0011", 21, jobs(range(10)), expiry + lock, jobs(range(10, 20)))
+        opcode = data.index(expiry)
+        damaged = data[: opcode - 20] + b"\x99" * 21 + data[opcode + 1 :]
+        kept = records(damaged)
+        assert not untrue(kept, records(data)), first_byte
+        assert (0, b"bull:mails:19") in kept

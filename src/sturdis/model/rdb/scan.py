@@ -65,7 +65,7 @@ _SEARCHED = 100
 
 
 def _require_no_records(reader: Reader, suspect: Record) -> None:
-    if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - 9):
+    if _holds_records(reader, suspect) or _EXPIRY.match(reader.data, suspect.end - _EXPIRY_BYTES):
         raise RecordError(
             suspect.start, "its value contains the records of other keys", suspect.key
         )
@@ -188,6 +188,8 @@ that Redis 4 and later do not write do not count.
 _TORN_EXPIRY = b"\x01\x00\x00"
 """The last bytes of an expiry in ms. A record found right after them has lost its TTL."""
 
+_EXPIRY_BYTES = 9
+
 _EXPIRY = re.compile(rb"\xfc.{5}\x01\x00\x00", re.DOTALL)
 """The nine bytes of an expiry. A record that ends with them has swallowed the next key's TTL."""
 
@@ -216,7 +218,7 @@ def _resume(reader: Reader, at: int) -> int:
 def _doubtful(reader: Reader, start: int) -> list[Record]:
     """Return the first records after damage that may be artefacts of its bytes."""
     doubtful = []
-    if _may_be_torn(reader, start):
+    if _may_be_torn(reader, start) or _is_inside_expiry(reader, start):
         doubtful.append(reader.read(start))
         start = doubtful[-1].end
     for _field in range(FIELDS_LIKE_KEYS):
@@ -231,6 +233,12 @@ def _may_be_torn(reader: Reader, at: int) -> bool:
     record = reader.read(at)
     sector_end = at - at % damage.SECTOR + damage.SECTOR
     return record.key is not None and sector_end <= record.value - len(record.key)
+
+
+def _is_inside_expiry(reader: Reader, at: int) -> bool:
+    """Return whether a record may be the rest of an expiry whose opcode is damaged."""
+    end = reader.read(at).end
+    return end - at <= _EXPIRY_BYTES and _lacks_expiry(reader.data, end)
 
 
 def _lacks_expiry(data: Data, at: int) -> bool:
