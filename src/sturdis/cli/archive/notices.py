@@ -35,6 +35,7 @@ EVENTS: Mapping[type[Notice], str] = {
     notices.RestoreFailed: "archive-restore-failed",
     notices.Shrunk: "archive-shrunk",
     notices.Unbounded: "archive-unbounded",
+    notices.StaleSnapshot: "archive-stale-snapshot",
     notices.Scheduled: "archive-scheduled",
     notices.MaintenanceFailed: "archive-maintenance-failed",
     notices.Waiting: "archive-waiting",
@@ -126,6 +127,7 @@ def _sentence(notice: Notice) -> str:
             | notices.RestoreLimited()
             | notices.Shrunk()
             | notices.Unbounded()
+            | notices.StaleSnapshot()
             | notices.MaintenanceFailed()
         ):
             return _with_advice(notice)
@@ -142,6 +144,7 @@ def _with_advice(
     | notices.RestoreLimited
     | notices.Shrunk
     | notices.Unbounded
+    | notices.StaleSnapshot
     | notices.MaintenanceFailed,
 ) -> str:
     label = "error" if isinstance(notice, notices.Failed) else "warning"

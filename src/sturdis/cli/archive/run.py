@@ -33,7 +33,10 @@ PATIENCE_SECONDS = 180.0
 HEARTBEAT_VARIABLE = "STURDIS_ARCHIVE_HEARTBEAT"
 """Not that of `watch`: with one URL, either process would hide the end of the other."""
 
-NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cluster")
+UNSAFE_STREAM = ("archive.no_room", "archive.stale_snapshot")
+"""Error codes of a server that needs other settings before a replica can attach safely."""
+
+NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster", *UNSAFE_STREAM)
 """Error codes that trigger the fallback to exports: no replication, or a store of exports."""
 
 
@@ -42,8 +45,8 @@ NO_STREAM = ("archive.refused", "archive.no_room", "archive.foreign", "target.cl
     "--exports",
     is_flag=True,
     help="Use export mode, which saves the queues periodically and logs their changes. This mode "
-    "is chosen automatically for a new backup if the server does not allow replication or "
-    "has too little memory for it.",
+    "is chosen automatically for a new backup if the server does not allow replication, "
+    "has too little memory for it, or would be left with a stale dump.rdb.",
 )
 @click.option(
     "--every",
@@ -220,7 +223,7 @@ def _follow_if_possible(
         reason = f"{error.what} ({error.why})" if is_new else f"{store} is a backup in export mode"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
         output.event({"event": "archive-kind", "kind": "exports", "why": reason}, text)
-        if is_new and error.code == "archive.no_room":
+        if is_new and error.code in UNSAFE_STREAM:
             output.aside(f"archive: for replication mode, {error.do}, and use a new location")
         if click.get_current_context().get_parameter_source("every") is not ParameterSource.DEFAULT:
             output.warning(
@@ -263,6 +266,7 @@ def _follow(
             run.run(
                 request, store, notify, stop, every=every, adopt=adopt, max_loss=max_loss,
                 maintenance=policy, expect=expect, beat=beat, patience=PATIENCE_SECONDS,
+                refuse_stale_snapshot=max_loss is None,
             )  # fmt: skip
         else:
             from sturdis.data.restore import serving

@@ -142,6 +142,14 @@ class Unbounded(Struct, frozen=True):
     do: str
 
 
+class StaleSnapshot(Struct, frozen=True):
+    """Replication leaves a snapshot on the server that a restart would load."""
+
+    what: str
+    why: str
+    do: str
+
+
 class Scheduled(Struct, frozen=True):
     """Maintenance will prune the archive."""
 
@@ -196,6 +204,7 @@ Notice = (
     | RestoreFailed
     | Shrunk
     | Unbounded
+    | StaleSnapshot
     | Scheduled
     | MaintenanceFailed
     | Waiting

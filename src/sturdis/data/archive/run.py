@@ -26,6 +26,7 @@ from sturdis.data.archive.status import (
 )
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
+from sturdis.data.archive.stream import stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, Verified, list_chains, verify
 from sturdis.data.archive.stream.limits import with_limits
 from sturdis.data.archive.stream.loss import shrinkage
@@ -63,6 +64,7 @@ def run(
     expect: Sequence[str] = (),
     beat: Beat | None = None,
     patience: float = 0.0,
+    refuse_stale_snapshot: bool = False,
 ) -> None:
     """Archive every write of a server until `stop` is set.
 
@@ -78,6 +80,8 @@ def run(
         expect: The team's expectations, as `QUEUE:KEY=VALUE`.
         beat: Called regularly while the archive is current.
         patience: Seconds to wait for the end of another archiver that has the store.
+        refuse_stale_snapshot: Whether a new backup raises `archive.stale_snapshot`, instead of
+            warning, if replication would leave a stale snapshot on the server.
 
     Raises:
         UsageError: An address is not valid, or the server would not refuse writes.
@@ -87,6 +91,8 @@ def run(
     """
     store, reached = open_store(address), at_address(target, reads_only=True)
     reached.require_one_server("archive run", FOR_A_CLUSTER)
+    if refuse_stale_snapshot:
+        stale_snapshot.refuse_new_backup(reached.address, store)
     find, notify = _server_finder(reached, max_loss), with_limits(notify)
     if max_loss is not None:
         require_bound(reached.address, max_loss)

@@ -23,7 +23,7 @@ from sturdis.data.archive.lease import ArchiverRecord
 from sturdis.data.archive.losses import QuietLoss
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream import damage, limits
+from sturdis.data.archive.stream import damage, limits, stale_snapshot
 from sturdis.data.archive.stream.inventory import ArchivedChain, describe
 from sturdis.data.archive.stream.loss import shrinkage
 from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
@@ -139,9 +139,12 @@ def status_of(
     problems = [str(fault) for fault in faults]
     where = (advice.store, advice.target, advice.options)
     problems += (f"{loss}: {loss.advice(*where)}" for loss in losses if not loss.unknown)
+    notes = list(_notes(coverage.newest, losses, archiver))
+    if link is not None and coverage.newest and (risk := stale_snapshot.read_risk(link.address)):
+        notes.append(f"{risk.what}: {risk.why}. To fix this {risk.fix}")
     return Status(
         coverage.newest, behind, proof, tuple(problems), tuple(losses),
-        tuple(_notes(coverage.newest, losses, archiver)), advice, tuple(faults),
+        tuple(notes), advice, tuple(faults),
         tuple(review.of_failed_jobs),
     )  # fmt: skip
 

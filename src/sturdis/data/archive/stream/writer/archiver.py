@@ -18,7 +18,7 @@ from sturdis.data.archive.lease import Lease
 from sturdis.data.archive.notices import Failed, Interrupted, Notice, Position, Recovered, Unguarded
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.store import ExistsError, Store, is_guarded
-from sturdis.data.archive.stream import damage
+from sturdis.data.archive.stream import damage, stale_snapshot
 from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
 from sturdis.data.archive.stream.primary import QUIET_SECONDS
 from sturdis.data.archive.stream.writer import succession
@@ -130,6 +130,7 @@ class Archiver:
         self.is_unproven = False
         """Whether the scheduled test restores cannot run, or are overdue."""
         self._reported: set[tuple[str, ...]] = set()
+        self._has_warned_of_snapshot = False
         self._failures = 0
         self._failing_since: float | None = None
 
@@ -286,6 +287,12 @@ class Archiver:
             self.tell(Recovered(time.monotonic() - self._failing_since))
         self._failures, self._failing_since = 0, None
         self._reported.discard(_NO_ROOM)
+
+    def warn_of_stale_snapshot(self) -> None:
+        """Warn once if replication leaves a stale snapshot on the server."""
+        if not self._has_warned_of_snapshot and (risk := stale_snapshot.read_risk(self.address)):
+            self._has_warned_of_snapshot = True
+            self.tell(risk.to_notice())
 
     def report_shrinkage(self, found: Shrinkage | None) -> None:
         """Report each loss of jobs or keys once."""

@@ -138,6 +138,7 @@ class Session:
             self.position, is_full_resync = self._synchronize(server)
             self.has_begun = True
             self._watch.require_snapshot()
+            archiver.warn_of_stale_snapshot()
             archiver.promise(self.position.chain)
             server.acknowledge(self.position.offset)
             archiver.known, archiver.stored = self.position.chain, self.position

@@ -1,0 +1,113 @@
+"""Whether attaching as a replica leaves a stale snapshot on a server without persistence.
+
+A full resync through the disk writes dump.rdb, and such a server never updates that file. At its
+next start it loads the file, so jobs that have finished since then run again.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from sturdis.access.redis import client
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import layout
+from sturdis.data.archive.notices import StaleSnapshot
+from sturdis.data.archive.stores.store import PROBE, Store
+from sturdis.errors import AccessError, ArchiveError, TargetError
+from sturdis.model import replies, servers
+from sturdis.model.address import Address
+
+SETTINGS = ("save", "repl-diskless-sync", "rdb-del-sync-files", "dbfilename")
+
+DISKLESS_BY_DEFAULT = (7, 0, 0)
+
+
+class Risk(NamedTuple):
+    """A snapshot that replication leaves behind. It is certain if the settings could be read."""
+
+    is_certain: bool
+    filename: str = "dump.rdb"
+
+    @property
+    def what(self) -> str:
+        """The headline."""
+        verb = "leaves" if self.is_certain else "may leave"
+        return f"replication {verb} a stale {self.filename} on the server"
+
+    @property
+    def why(self) -> str:
+        """The cause and its effect."""
+        if self.is_certain:
+            return (
+                "persistence and repl-diskless-sync are off, and a restart would load that file "
+                "and run finished jobs again"
+            )
+        return (
+            "Redis before 7.0 writes that file by default, and CONFIG GET is refused. Without "
+            "persistence, a restart would load the file and run finished jobs again"
+        )
+
+    @property
+    def prevention(self) -> str:
+        """The change after which a replica can attach safely."""
+        change = "set repl-diskless-sync to yes, both with CONFIG SET and in redis.conf"
+        return change if self.is_certain else f"grant the +config|get permission, and {change}"
+
+    @property
+    def fix(self) -> str:
+        """The change for a server that has the file already."""
+        return (
+            f"without restarting the server, {self.prevention}. If `CONFIG GET save` is empty, "
+            f"also move {self.filename} out of the server's data directory once the backup is "
+            "current. The server then restarts empty, and you can restore from the backup"
+        )
+
+    def to_notice(self) -> StaleSnapshot:
+        """Return the warning for a backup that attaches anyway."""
+        return StaleSnapshot(self.what, self.why, self.fix)
+
+
+def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> Risk | None:
+    """Return the risk, if any, given INFO and those `SETTINGS` that the server has shown."""
+    if info.get("aof_enabled") == "1" or config.get("save"):
+        return None
+    if "yes" in (config.get("repl-diskless-sync"), config.get("rdb-del-sync-files")):
+        return None
+    if "save" in config and "repl-diskless-sync" in config:
+        return Risk(is_certain=True, filename=config.get("dbfilename", "dump.rdb"))
+    release = servers.release_of(*servers.told(info))
+    if release is not None and release.version < DISKLESS_BY_DEFAULT:
+        return Risk(is_certain=False)
+    return None
+
+
+def read_risk(address: Address) -> Risk | None:
+    """Return the risk of a server; None if it has none, or cannot be reached or replicated.
+
+    This takes a separate connection, because a proxy may close one that sends CONFIG.
+    """
+    info: Mapping[str, str] = {}
+    config: dict[str, str] = {}
+    with suppress(AccessError, TargetError), Link(address) as link:
+        reply = client.info(link)
+        if not isinstance(reply, Mapping):
+            return None
+        info = reply
+        if servers.is_dragonfly(info) or info.get("cluster_enabled") == "1":
+            return None
+        if info.get("aof_enabled") != "1":  # otherwise, avoid needless entries in the ACL log
+            settings = link.call_all([("CONFIG", "GET", name) for name in SETTINGS])
+            config = {pair[0]: pair[1] for pair in map(replies.texts, settings) if pair[1:]}
+    return assess_risk(info, config)
+
+
+def refuse_new_backup(address: Address, store: Store) -> None:
+    """Refuse to start a backup in an unused location if that leaves a stale snapshot.
+
+    Raises:
+        ArchiveError: `archive.stale_snapshot`; `archive.store`.
+    """
+    names = {name for name, _size in store.objects()}
+    is_unused = names <= {layout.MARKER, layout.ARCHIVER, PROBE}
+    if is_unused and (risk := read_risk(address)):
+        raise ArchiveError("archive.stale_snapshot", risk.what, why=risk.why, do=risk.prevention)
