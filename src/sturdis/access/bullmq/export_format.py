@@ -3,6 +3,7 @@
 import json
 import re
 from collections.abc import Mapping, Sequence
+from operator import attrgetter
 from typing import Annotated, Literal, TypeVar
 
 import msgspec
@@ -46,6 +47,9 @@ LINE_LIMIT = 8 << 30
 """Longest line in bytes. Redis accepts a command of 1 GiB, and JSON may need 6 bytes for each."""
 
 _SCORE = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
+
+_PAIRED_PARTS = (*layout.ENDED_CHILDREN, "deduplication", "expiries")
+_get_paired_parts = attrgetter(*_PAIRED_PARTS)
 
 Natural = Annotated[int, Meta(ge=0, lt=1 << 62)]
 
@@ -209,6 +213,9 @@ class _Version(Struct):
     kept: object = None
 
 
+_JOB_DECODER = msgspec.json.Decoder(JobLine)
+
+
 class BadLineError(ValueError):
     """A line cannot be restored; the text is the cause."""
 
@@ -228,13 +235,28 @@ def decode(content: bytes, name: str) -> Line:
         BadLineError: It is damaged.
         FormatError: `format.newer`.
     """
+    line = _decode_plain_job(content) or _decode_any_line(content, name)
+    if cause := _defect(line):
+        raise BadLineError(cause)
+    return line
+
+
+def _decode_plain_job(content: bytes) -> JobLine | None:
+    """Decode the most common line in a single pass; None if it may be anything else."""
+    try:
+        job = _JOB_DECODER.decode(content)
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return None
+    is_known = job.format in (formats.FIRST, WHOLE_FORMAT)
+    return job if is_known and job.kind == "job" and b'"kept"' not in content else None
+
+
+def _decode_any_line(content: bytes, name: str) -> Line:
     version = _decode(content, _Version)
     formats.require_known(name, version.format, WHOLE_FORMAT)
     if not isinstance(version.kind, str) or version.kind not in _KINDS:
         raise BadLineError("unknown `kind`")
     line: Line = _decode(content, _KINDS[version.kind] if version.kept is None else KeptLine)
-    if cause := _defect(line):
-        raise BadLineError(cause)
     return line
 
 
@@ -305,7 +327,9 @@ def _job_defect(job: JobLine) -> str:
 
 
 def _parts_defect(job: JobLine) -> str:
-    for name in (*layout.ENDED_CHILDREN, "deduplication", "expiries"):
+    if not any(_get_paired_parts(job)):
+        return ""
+    for name in _PAIRED_PARTS:
         if len(getattr(job, name)) % 2:
             return f"`{name}` contains a field without a value"
     if not all(map(_SCORE.fullmatch, job.unsuccessful[1::2])):

@@ -250,7 +250,9 @@ def _by_queue(jobs: Iterable[ReadJob]) -> list[list[ReadJob]]:
 
 
 def _exists(jobs: Iterable[ReadJob], parts: Iterable[str]) -> Command:
-    return ("EXISTS", *[job.key + MORE[part] for job in jobs for part in parts])
+    keys = [job.key for job in jobs]
+    suffixes = [MORE[part] for part in parts]
+    return ("EXISTS", *[key + suffix for key in keys for suffix in suffixes])
 
 
 def _read(

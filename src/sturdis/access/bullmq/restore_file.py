@@ -28,7 +28,7 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.gzipped import decompressed
 from sturdis.errors import UsageError
-from sturdis.model.bullmq.keys import Numbers
+from sturdis.model.bullmq.keys import ID_DIGITS, LONGEST_ID
 from sturdis.model.bullmq.queues import Queue
 from sturdis.text.invocation import sturdis
 
@@ -187,14 +187,19 @@ def _add_job(saved: Saved, queue: Queue, job: JobLine) -> None:
     saved.releases[queue] = job.major or job.release or 0
     if job.state in LISTED and priority_of(job):
         saved.in_turn.add(queue)
-    # A job that is held back behind this one has its id already.
-    held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
-    ids = [to_bytes(name) for name in (job.id, held.get("jid", "")) if name.isdigit()]
-    if ids:
-        saved.last_ids[queue] = max(saved.last_ids[queue], Numbers.of(ids).given)
+    _raise_last_id(saved, queue, job.id)
+    if job.deduplication:  # a job that is held back behind this one has its id already
+        held = dict(zip(job.deduplication[2::2], job.deduplication[3::2], strict=False))
+        _raise_last_id(saved, queue, held.get("jid", ""))
     if job.state == "prioritized" and not job.place.endswith("inf"):
         counter = int(float(job.place)) % PRIORITY_UNIT
         saved.last_priorities[queue] = max(saved.last_priorities[queue], counter)
+
+
+def _raise_last_id(saved: Saved, queue: Queue, job_id: str) -> None:
+    is_number = job_id.isascii() and job_id.isdigit() and len(job_id) <= LONGEST_ID
+    if is_number and saved.last_ids[queue] < int(job_id) < 10**ID_DIGITS:
+        saved.last_ids[queue] = int(job_id)
 
 
 class _Exports:

@@ -3,6 +3,7 @@
 It speaks through hiredis. redis-py would take longer to import than most verbs take to run.
 """
 
+import math
 import socket
 import threading
 import time
@@ -120,6 +121,8 @@ class Link(AbstractContextManager["Link"]):
         self._end: threading.Timer | None = None
         self._buffer = bytearray(READ_BYTES)
         self.sent = 0  # commands, which some providers bill
+        self.round_trip_seconds = math.inf
+        """The duration of the fastest call so far."""
         self._session: dict[str, Command] = {}
         """The last commands that changed the state of the connection, by name."""
         self._is_db_known = True
@@ -220,9 +223,12 @@ class Link(AbstractContextManager["Link"]):
         with self._translated():
             while self._unread > 0:
                 self._next_reply()
+        began = time.monotonic()
         self.send(*commands)
         with self._translated():
-            replies = tuple(self._next_reply() for _ in commands)
+            replies = tuple([self._next_reply() for _ in commands])
+        if commands:
+            self.round_trip_seconds = min(self.round_trip_seconds, time.monotonic() - began)
         for command, reply in zip(commands, replies, strict=True):
             if reply == b"OK" or "MULTI" in self._session:
                 self._track_session(command, reply)
@@ -449,10 +455,12 @@ _PLAIN = frozenset({bytes, int, type(None), ErrorReply})
 
 def _plain(reply: object) -> Reply:
     if isinstance(reply, list):  # a server's settings have a thousand items
+        if _PLAIN.issuperset(map(type, reply)):
+            return tuple(reply)
         return tuple([item if type(item) in _PLAIN else _plain(item) for item in reply])
     if isinstance(reply, dict):  # a map of RESP3, which is a flat array in RESP2
         return tuple(_plain(item) for pair in reply.items() for item in pair)
-    if reply is None or isinstance(reply, bytes | int | ErrorReply):
+    if reply is None or isinstance(reply, (bytes, int, ErrorReply)):
         return reply
     raise hiredis.ProtocolError(f"not a RESP2 reply: {type(reply)}")
 

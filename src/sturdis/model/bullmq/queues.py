@@ -91,7 +91,7 @@ class Queue(Struct, frozen=True):
     def key(self, part: str | bytes) -> str | bytes:
         """Return one of its keys."""
         if isinstance(part, bytes):
-            return to_bytes(f"{self.base}:") + part
+            return to_bytes(f"{self.prefix}:{self.name}:") + part
         return f"{self.base}:{part}"
 
     def counting(self) -> tuple[Command, ...]:

@@ -3,12 +3,12 @@
 
 def to_text(value: bytes) -> str:
     """Return bytes as text. Those that are not UTF-8 become lone surrogates, as in file names."""
-    return value.decode(errors="surrogateescape")
+    return value.decode("utf-8", "surrogateescape")
 
 
 def to_bytes(text: str) -> bytes:
     """Return the bytes that `to_text` was given."""
-    return text.encode(errors="surrogateescape")
+    return text.encode("utf-8", "surrogateescape")
 
 
 def escaped(text: str) -> str:

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Mapping
+from operator import attrgetter
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -13,6 +14,8 @@ from sturdis.model.bullmq.queues import Queue
 
 JobKey = tuple[int | None, str]
 """A job's database (None for 0 or unknown), and the key of its hash."""
+
+_get_children = attrgetter("dependencies", *layout.ENDED_CHILDREN)
 
 
 class Conflict(Struct, frozen=True):
@@ -90,6 +93,10 @@ class Renames(Struct, frozen=True):
         if not self.conflicts:
             return job
         queue = queue_of(job)
+        place = self._id(queue, job.place) if job.state in LISTED else job.place
+        job = replace(job, id=self._id(queue, job.id), place=place)
+        if "parentKey" not in job.fields and not any(_get_children(job)):
+            return job
         fields = dict(job.fields)
         if parent := self.conflicts.get((queue.db, fields.get("parentKey", ""))):
             fields["parentKey"] = parent.queue.key(parent.new_id)
@@ -100,8 +107,6 @@ class Renames(Struct, frozen=True):
             pairs[::2] = [self._key(queue, child) for child in pairs[::2]]
         return replace(
             job,
-            id=self._id(queue, job.id),
-            place=self._id(queue, job.place) if job.state in LISTED else job.place,
             fields=fields,
             dependencies=[self._key(queue, child) for child in job.dependencies],
             **ended,

@@ -1,7 +1,9 @@
 """The queue on the server that saved jobs go to, and the scripts that write to it."""
 
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, zip_longest
+from operator import attrgetter
 from typing import Literal
 
 from msgspec import Struct
@@ -24,12 +26,19 @@ from sturdis.access.redis import budget, keyspace
 from sturdis.access.redis.client import Link
 from sturdis.model.bullmq import layout
 from sturdis.model.bullmq.queues import FINISHED, Queue
-from sturdis.model.replies import ErrorReply, Reply, count, text, texts
+from sturdis.model.replies import Command, ErrorReply, Reply, count, text, texts
+from sturdis.model.slots import tag_of
 
 BATCH = 60
 """Jobs that one run of a script restores: other clients wait about 3 ms."""
 
 BATCH_BYTES = 1 << 20
+
+CHECK_BATCH = 2 * BATCH
+
+BATCH_SECONDS = 0.003
+
+MAX_PIPELINE_DEPTH = 16
 
 REPLY_SECONDS = 120.0
 """Longest wait for a script: a single job may have 1 GiB."""
@@ -42,6 +51,11 @@ Action = Literal["head", "tail", "search", "stage", "note"]
 """
 
 _NOT_KEYS = {name: name.encode() for name in (DEDUPLICATION, "expiries")}
+
+_PARTS = MORE | _NOT_KEYS
+_get_parts = attrgetter(*_PARTS)
+
+_JOBS_SHA = hashlib.sha1(scripts.SCRIPTS["restore"], usedforsecurity=False).hexdigest()
 
 _COARSE = {
     "childless": "present",
@@ -68,7 +82,7 @@ class SavedJob(Struct, frozen=True):
     def of(cls, line: JobLine) -> "SavedJob":
         """Convert a line of an export file."""
         keys = {b"": _flat(line.fields.items())}
-        for name, end in (MORE | _NOT_KEYS).items():
+        for name, end in _PARTS.items():
             if values := getattr(line, name):
                 keys[end] = [*map(to_bytes, values)]
         job, place, file = map(to_bytes, (line.id, line.place, line.file))
@@ -114,31 +128,32 @@ class Entry(Struct, frozen=True):
         mark = f"{self.saved_id}@{line.fields['timestamp']}"
         return to_bytes(f"{mark}@{line.file}" if line.reason == WHOLE else mark)
 
-    def identity(self) -> list[bytes]:
+    def identity(self) -> list[bytes | str]:
         """Return the arguments by which jobs.lua recognises the job."""
         line = self.line
-        names = (line.id, line.fields["timestamp"], line.fields.get("name", ""))
-        return [*map(to_bytes, names), self.mark, b"" if self.has_not_run else to_bytes(line.file)]
+        file = "" if self.has_not_run else line.file
+        return [line.id, line.fields["timestamp"], line.fields.get("name", ""), self.mark, file]
 
     def content(self) -> list[bytes | int | str]:
         """Return the job's state, place, priority and keys, as arguments for jobs.lua."""
-        job = SavedJob.of(self.line)
+        job = self.line
         part = "wait" if job.state in LISTED else "" if job.state == ORPHANED else job.state
-        arguments: list[bytes | int | str] = [
-            part,
-            job.place,
-            priority_of(self.line),
-            len(job.keys),
-        ]
-        for suffix, values in job.keys.items():
-            arguments += [suffix, len(values), *values]
-        return arguments
+        keys: list[bytes | int | str] = [b"", 2 * len(job.fields)]
+        for pair in job.fields.items():
+            keys += pair
+        key_count = 1
+        if any(contents := _get_parts(job)):
+            for suffix, values in zip(_PARTS.values(), contents, strict=True):
+                if values:
+                    keys += (suffix, len(values), *values)
+                    key_count += 1
+        return [part, job.place, priority_of(job), key_count, *keys]
 
 
 def size_of(job: JobLine) -> int:
     """Estimate a job's share of a batch in bytes. Each child link costs an extra command."""
     entries = len(job.dependencies) + len(job.unsuccessful)
-    return sum(map(len, chain(job.fields.values(), job.logs, job.processed))) + 2_000 * entries
+    return sum(map(len, [*job.fields.values(), *job.logs, *job.processed])) + 2_000 * entries
 
 
 def batches(
@@ -179,10 +194,18 @@ class Destination(Struct, frozen=True):
         """
         return min(BATCH_BYTES, budget.room(self.link).batch // 3)
 
+    @property
+    def pipeline_depth(self) -> int:
+        """How many batches to send at once. The server works no longer than a round trip takes."""
+        return max(1, int(min(MAX_PIPELINE_DEPTH, self.link.round_trip_seconds / BATCH_SECONDS)))
+
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
         """Return the reply to a script."""
         with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
+        return self._require_success(reply)
+
+    def _require_success(self, reply: Reply) -> Reply:
         if isinstance(reply, ErrorReply):
             error = scripts.refused(self.link, f"restore jobs into {self.queue}", self.queue, reply)
             if "OOM" in error.why:  # the usual advice, to clean, might delete restored jobs
@@ -215,22 +238,70 @@ class Destination(Struct, frozen=True):
         - `unmarked`: the server knows its file, but has no record of its removal.
         - `unscored STAMP LOCKED COMPLETED`: its hash exists, but it is in no sorted set.
         """
-        return self._run_jobs("check", chain(*map(self._identity, entries)))[1:]
+        results = self._run_batches("check", entries, CHECK_BATCH)
+        return [verdict for _batch, verdicts in results for verdict in verdicts]
 
     def write(self, action: Action, entries: Sequence[Entry]) -> Sequence[str]:
         """Restore jobs, and return a `survey.Verdict` for each, such as "back" or "present"."""
+        return self._run_jobs(action, self._build_arguments(action, entries))[1:]
+
+    def write_batches(
+        self, action: Action, entries: Iterable[Entry], batch_size: int
+    ) -> Iterator[tuple[Sequence[Entry], Sequence[str]]]:
+        """Restore jobs in order, and yield each batch with a `survey.Verdict` for each job."""
+        for group in batches(entries, batch_size * self.pipeline_depth, self.batch_bytes):
+            # These jobs may have marks from an earlier restore, which cannot order a pipeline.
+            if self.again or any(entry.stamp for entry in group):
+                for batch in batches(group, batch_size):
+                    yield batch, self.write(action, batch)
+            else:
+                yield from self._run_batches(action, group, batch_size)
+
+    def _run_batches(
+        self, action: str, entries: Sequence[Entry], size: int
+    ) -> Iterator[tuple[Sequence[Entry], Sequence[str]]]:
+        """Run jobs.lua in a pipeline. Batches that it did not run are then sent one by one."""
+        pending = [entries[start : start + size] for start in range(0, len(entries), size)]
+        replies = self._send_pipeline(action, pending) if pending[1:] else ()
+        for batch, reply in zip_longest(pending, replies):
+            if reply is None or _is_unsupported(reply):
+                yield batch, self._run_jobs(action, self._build_arguments(action, batch))[1:]
+            else:
+                yield batch, texts(self._require_success(reply))[1:]
+
+    def _send_pipeline(self, action: str, pending: Sequence[Sequence[Entry]]) -> Sequence[Reply]:
+        """Send batches at once. Jobs that will run cannot overtake a batch that was refused."""
+        queue = self.queue
+        # `scripts.run` explains these keys.
+        keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
+        script = ("EVALSHA", _JOBS_SHA, len(keys), *keys, queue.key(""), self.release)
+        commands: list[Command] = []
+        required_mark = b""
+        for batch in pending:
+            header = self._build_header(action, required_mark)
+            commands.append((*script, *header, *self._build_arguments(action, batch)))
+            if action in ("head", "tail", "search"):
+                marks = (entry.mark for entry in reversed(batch))
+                required_mark = next(filter(None, marks), required_mark)
+        with keyspace.selected(self.link, queue.db), self.link.patient(REPLY_SECONDS):
+            return self.link.call_all(commands)
+
+    def _build_header(self, action: str, required_mark: bytes = b"") -> Command:
+        return action, clock.now_ms(), int(self.again), required_mark
+
+    def _build_arguments(self, action: str, entries: Sequence[Entry]) -> list[bytes | int | str]:
         arguments: list[bytes | int | str] = []
         for entry in entries:
-            arguments += (*self._identity(entry), entry.stamp, *entry.content())
-        return self._run_jobs(action, arguments)[1:]
-
-    def _identity(self, entry: Entry) -> list[bytes]:
-        is_unique = entry.line.deduplication and entry.mark and not self.new_ids
-        name, ends = entry.line.deduplication[:2] if is_unique else ("", "-1")
-        return [*entry.identity(), to_bytes(name), to_bytes(ends)]
+            is_unique = entry.line.deduplication and entry.mark and not self.new_ids
+            arguments += entry.identity()
+            arguments += entry.line.deduplication[:2] if is_unique else ("", "-1")
+            if action != "check":
+                arguments.append(entry.stamp)
+                arguments += entry.content()
+        return arguments
 
     def _run_jobs(self, action: str, arguments: Iterable[str | bytes | int]) -> Sequence[str]:
-        return texts(self.run("restore", action, clock.now_ms(), int(self.again), *arguments))
+        return texts(self.run("restore", *self._build_header(action), *arguments))
 
     def write_settings(self, last_id: int, last_priority: int, line: QueueLine | None) -> bool:
         """Raise the queue's counters, and add its missing settings.
@@ -293,6 +364,13 @@ class Destination(Struct, frozen=True):
 
     def _action(self, name: str) -> str:
         return f"plan {name}" if self.is_plan else name
+
+
+def _is_unsupported(reply: Reply) -> bool:
+    """Return whether a script did not start, for a reason that `scripts.run` works around."""
+    if not isinstance(reply, ErrorReply):
+        return False
+    return bool(reply.withheld or reply.wants_key or reply.text.startswith("NOSCRIPT"))
 
 
 def _flat(pairs: Iterable[tuple[str, str]]) -> list[bytes]:

@@ -1,5 +1,6 @@
 -- Restores a batch of jobs. If the server refuses a command, the jobs that are in no state yet are taken back.
--- ARGV: the action; the time in ms; whether to ignore the history; then for each job: its id, timestamp,
+-- ARGV: the action; the time in ms; whether to ignore the history; in a pipeline, the mark of the job
+-- that has to be restored first, or else the script returns nil; then for each job: its id, timestamp,
 -- name, mark (if it would run again) and file; its deduplication id and when that ends. Unless the action
 -- is `check` there follow: its `stamp`, if it was found in no state or stuck; the key of its state; its place, a
 -- score or the id of the job ahead; its priority; the number of its keys, and for each the suffix, the
@@ -8,6 +9,8 @@
 -- `note` only records the jobs that need not return.
 -- Returns the wait list's key, then a verdict for each job: destination.py.
 local now, again = tonumber(take()), take() == "1"
+local required_mark = take()
+if required_mark ~= "" and progress_of(required_mark) ~= "restored" then return false end
 local SORTED = {"completed", "failed", "delayed", "prioritized", "waiting-children"}
 local list, is_open = waiting_list()
 local length = call("LLEN", list)
@@ -33,7 +36,17 @@ local function stamp_of(id)
   return table.concat(live, "/")
 end
 
+-- What holds for the whole batch, so that it need not be read for each job. Nothing is written before `commit`.
+local are_ids_free, are_marks_absent = false, false
+local has_parents = redis.pcall("ZCARD", base .. "waiting-children") ~= 0
+local known_files = {}
+local function is_known_file(file)
+  known_files[file] = known_files[file] or call("HEXISTS", history, file)
+  return known_files[file] == 1
+end
+
 local function is_same(id, job)
+  if are_ids_free then return false end
   local live = redis.pcall("HMGET", base .. id, "timestamp", "name")
   return live[1] == job.timestamp and (live[2] or "") == job.name, live[1]
 end
@@ -43,6 +56,9 @@ local function former_id(job)
   local suffix = "-" .. job.timestamp
   return job.id:sub(-#suffix) == suffix and job.id:sub(1, -#suffix - 1)
 end
+
+-- Returns the other id under which the server may have a job.
+local function alias_of(job) return former_id(job) or job.id .. "-" .. job.timestamp end
 
 -- Returns whether a job was added since that this one would have kept out.
 local function is_duplicate(job)
@@ -90,18 +106,18 @@ local function judge(job)
     return table.concat({"unscored", stamp, locked, completed}, " ")
   end
   if is_used and id:find("^repeat:") then return "present" end  -- its scheduler has added it again
-  local former = former_id(job)
-  if former and is_same(former, job) then return "present" end
-  if not former and is_same(id .. "-" .. job.timestamp, job) then return is_plan and "renamed" or "present" end
+  if not are_ids_free and is_same(alias_of(job), job) then
+    return is_plan and not former_id(job) and "renamed" or "present"
+  end
   -- It may be done by now: restored before, or taken by a worker after it was saved.
   if job.mark ~= "" and not again then
     if seen == "restored" then return "before" end
-    if not seen and call("HEXISTS", history, job.file) == 1 then return is_plan and "unmarked" or "before" end
+    if not seen and is_known_file(job.file) then return is_plan and "unmarked" or "before" end
   end
   if job.deduplication ~= "" and (seen == "replaced" and not again or is_duplicate(job)) then
     return "duplicate"
   end
-  if not is_used and call("EXISTS", base .. id) == 0 then
+  if are_ids_free or not is_used and call("EXISTS", base .. id) == 0 then
     return id:find("^%d+$") and is_held(id) and "conflict" or "back"
   end
   if not is_stub(id) then return "conflict" end
@@ -318,22 +334,19 @@ local function place_job(job)
 end
 
 local function enqueue(job)
-  if action == "head" then
-    write("LPUSH", list, job.id)
-  elseif job.place ~= "" and not unlisted[job.place] and call("LPOS", list, job.place) then
+  if job.place ~= "" and not unlisted[job.place] and call("LPOS", list, job.place) then
     write("LINSERT", list, "BEFORE", job.place, job.id)
   else
     write("RPUSH", list, job.id)  -- the job ahead is gone, so this one is next
   end
 end
 
--- Collects the writes for the next job in ARGV, and returns its verdict.
+-- Collects the writes for a job, and returns its verdict.
 local function restore(job)
-  job.stamp, job.part, job.place, job.priority = take(), take(), take(), tonumber(take())
-  local keys, is_blocked = take_keys(job.id)
+  local keys = job.keys
   local verdict = judge(job)
   job.is_new = verdict == "back" or verdict == "stub"
-  if job.is_new and is_blocked then return "conflict" end
+  if job.is_new and job.is_blocked then return "conflict" end
   if verdict == "duplicate" then set_mark(job, "replaced") end
   if verdict == "present" and job.part == "waiting-children" then
     -- Its children are put back once, so a later restore must not bring it back without them.
@@ -348,7 +361,7 @@ local function restore(job)
   if verdict == "stub" then  -- without its lock, a worker that has the stub cannot finish the job
     write("DEL", base .. job.id, base .. job.id .. ":lock")
   end
-  if verdict == "stub" or needs_keys and call("ZSCORE", base .. "waiting-children", job.id) then
+  if verdict == "stub" or needs_keys and has_parents and call("ZSCORE", base .. "waiting-children", job.id) then
     clear_states(job.id)
   end
   local is_released = verdict == "unplaced" and adopt(job, keys[1])
@@ -395,13 +408,32 @@ if is_plan then  -- fails before the first write, if a state is a key of another
   for _, part in ipairs(SORTED) do call("ZCARD", base .. part) end
 end
 
-local verdicts = {list}
+local jobs, job_keys, job_marks = {}, {}, {}
 while cursor < #ARGV do
   local job = {
     id = take(), timestamp = take(), name = take(), mark = take(), file = take(),
     deduplication = take(), ends = tonumber(take()),
   }
-  job.seen, job.token = progress_of(job.mark)
+  if not is_plan then
+    job.stamp, job.part, job.place, job.priority = take(), take(), take(), tonumber(take())
+    job.keys, job.is_blocked = take_keys(job.id)
+  end
+  jobs[#jobs + 1] = job
+  job_keys[#job_keys + 1] = base .. job.id
+  job_keys[#job_keys + 1] = base .. alias_of(job)
+  if job.mark ~= "" then job_marks[#job_marks + 1] = job.mark end
+end
+if #jobs > 0 and #jobs <= 1000 then  -- `unpack` has a limit
+  are_ids_free = redis.pcall("EXISTS", unpack(job_keys)) == 0
+  are_marks_absent = true
+  for _, progress in ipairs(#job_marks > 0 and call("HMGET", history, unpack(job_marks)) or {}) do
+    if progress then are_marks_absent = false end
+  end
+end
+
+local verdicts = {list}
+for _, job in ipairs(jobs) do
+  if not are_marks_absent then job.seen, job.token = progress_of(job.mark) end
   verdicts[#verdicts + 1] = (is_plan and judge or restore)(job)
 end
 if is_plan then return verdicts end
@@ -419,7 +451,13 @@ if #marks > 0 then
   write_all("HSET", history, marks, 3)
 end
 for part, entries in pairs(scored) do write_all("ZADD", base .. part, entries) end
-for _, job in ipairs(waiting) do enqueue(job) end
+if action == "head" then
+  local ids = {}
+  for index, job in ipairs(waiting) do ids[index] = job.id end
+  write_all("LPUSH", list, ids)
+else
+  for _, job in ipairs(waiting) do enqueue(job) end
+end
 for _, one in ipairs(later) do write(unpack(one)) end
 if is_open and (#waiting > 0 or scored.prioritized or scored.delayed) then
   wake(#waiting == 0 and length == 0 and scored.prioritized)

@@ -1,6 +1,7 @@
 """Puts the jobs, schedulers and settings of a file back; docs/export.md#restoring."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby, islice
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from sturdis.access.bullmq import releases
 from sturdis.access.bullmq.export_format import LISTED, JobLine, SchedulerLine, to_bytes
 from sturdis.access.bullmq.restore import plan, wait_list
 from sturdis.access.bullmq.restore.conflicts import Conflict
-from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.access.bullmq.restore.destination import BATCH, Action, Destination, Entry
 from sturdis.access.bullmq.restore.survey import RETURNING, Survey, surveyed
 from sturdis.access.bullmq.restore.targets import Options
 from sturdis.access.bullmq.restore_file import Saved, queue_of
@@ -52,6 +53,10 @@ class Restored(Struct):
     not_undone: list[str] = field(default_factory=list)
     """Messages about the fixes that could not be undone."""
     failed_children: list[plan.FailedChild] = field(default_factory=list)
+    by_state: Counter[str] = field(default_factory=Counter)
+    """The jobs of `back`, by their state."""
+    paused: list[Queue] = field(default_factory=list)
+    """Queues that were paused again."""
 
     @classmethod
     def of(cls, planned: plan.Plan) -> "Restored":
@@ -92,15 +97,20 @@ def restore(
     Raises:
         TargetError: `target.not_allowed`: the server refused it.
     """
+    paused = []
     not_paused = []
     # first, so that producers cannot take a restored job's id
     for queue, destination in targets.items():
         counters = saved.last_ids[queue], saved.last_priorities[queue]
-        if destination.write_settings(*counters, saved.settings.get(queue)):
+        settings = saved.settings.get(queue)
+        if settings and settings.is_paused and destination.lacks(*counters, settings) == "pause":
+            paused.append(destination.queue)
+        if destination.write_settings(*counters, settings):
             not_paused.append(destination.queue)
     with surveyed(path, saved, targets, wait_list.SCHEMA) as survey:
         run = _Run(survey, plan.decide(survey, options), done, batch)
         run.result.not_paused = not_paused
+        run.result.paused = paused
         run.write_all()
         return run.result
 
@@ -130,8 +140,7 @@ class _Run:
         result.parents_gone_on = plan.link_children(survey)
         result.failed_children = plan.failed_children(survey, result.parents_gone_on)
         # Children are saved first. A waiting parent enters its list with the other jobs.
-        for destination, batch in self._batches(f"{unfinished} AND is_parent AND {_LISTED}"):
-            destination.write("stage", batch)
+        self._write(f"{unfinished} AND is_parent AND {_LISTED}", "stage")
         self._write(f"{unfinished} AND is_parent AND NOT {_LISTED} ORDER BY offset DESC")
         self._write_lists(f"{unfinished} AND {_LISTED}")
         self._write(
@@ -140,8 +149,7 @@ class _Run:
         # Mark these as settled, so that a later restore does not bring them back once they are
         # gone.
         settled = "verdict = 'duplicate' OR (verdict = 'present' AND is_parent AND NOT is_doubted)"
-        for destination, batch in self._batches(settled):
-            destination.write("note", batch)
+        self._write(settled, "note")
         for destination, keys in plan.free_keys(survey, self._planned):
             destination.write_keys(keys)
         parents = survey.offsets(f"is_parent AND ({RETURNING} OR verdict = 'present')")
@@ -158,11 +166,7 @@ class _Run:
     def _write_lists(self, condition: str) -> None:
         survey = self._survey
         for number, (queue, destination) in enumerate(self._targets.items()):
-            offsets = survey.offsets(f"queue = ? AND {condition}", number)
-            while batch := [
-                (offset, survey.entry(offset)) for offset in islice(offsets, self._batch)
-            ]:
-                self.result.in_use += len(batch) - wait_list.record(survey.database, number, batch)
+            self._record_list(number, f"queue = {number} AND {condition}")
             has_priorities = queue in survey.saved.in_turn and destination.release in (
                 releases.BULL,
                 3,
@@ -171,6 +175,17 @@ class _Run:
                 survey.database, destination, survey.entry, self._tell, self._batch
             )
             lists.restore(number, may_merge=not has_priorities)
+
+    def _record_list(self, number: int, condition: str) -> None:
+        survey = self._survey
+        is_unplaced = f"{condition} AND verdict = 'unplaced' LIMIT 1"
+        if survey.renames.conflicts or any(survey.rows("1", is_unplaced)):
+            entries = survey.read_entries(condition)
+            while batch := [*islice(entries, self._batch)]:
+                self.result.in_use += len(batch) - wait_list.record(survey.database, number, batch)
+        else:
+            ((total,),) = survey.rows("count(*)", condition)
+            self.result.in_use += total - wait_list.record_unchanged(survey.database, condition)
 
     def _is_stuck(self, parent: JobLine) -> bool:
         destination = self._targets[queue_of(parent)]
@@ -186,16 +201,12 @@ class _Run:
                     return True
         return False
 
-    def _batches(self, condition: str) -> Iterator[tuple[Destination, list[Entry]]]:
-        entries = map(self._survey.entry, self._survey.offsets(condition))
+    def _write(self, condition: str, action: Action = "search") -> None:
+        entries = (entry for _offset, entry in self._survey.read_entries(condition))
         for queue, group in groupby(entries, key=lambda entry: queue_of(entry.line)):
-            destination = self._targets[queue]
-            for batch in batches(group, self._batch, destination.batch_bytes):
-                yield destination, batch
-
-    def _write(self, condition: str) -> None:
-        for destination, batch in self._batches(condition):
-            self._tell(batch, destination.write("search", batch))
+            for batch, verdicts in self._targets[queue].write_batches(action, group, self._batch):
+                if action == "search":  # the other actions put no job into its state
+                    self._tell(batch, verdicts)
 
     def _tell(self, entries: Sequence[Entry], verdicts: Sequence[str]) -> None:
         for entry, verdict in zip(entries, verdicts, strict=True):
@@ -206,6 +217,7 @@ class _Run:
         job, result = entry.line, self.result
         if verdict == "back":
             result.back += 1
+            result.by_state[job.state] += 1
             if job.id != entry.saved_id:
                 result.renamed.append(Conflict(queue_of(job), entry.saved_id, job.id, job.state))
         elif verdict == "before":

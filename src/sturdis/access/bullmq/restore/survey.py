@@ -29,7 +29,7 @@ from sturdis.access.bullmq.export_format import (
 from sturdis.access.bullmq.lists import ListWalk
 from sturdis.access.bullmq.restore import evidence, stuck
 from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
-from sturdis.access.bullmq.restore.destination import BATCH, Destination, Entry, batches
+from sturdis.access.bullmq.restore.destination import CHECK_BATCH, Destination, Entry, batches
 from sturdis.access.bullmq.restore_file import Saved, queue_of
 from sturdis.access.bullmq.spill import spill
 from sturdis.access.redis import keyspace
@@ -54,10 +54,12 @@ _ON_FAILURE = re.compile(r'"(fpof|cpof|idof|rdof)":true')
 
 RETURNING = "verdict IN ('back', 'staged', 'unplaced')"
 
+_ENTRY_COLUMNS = "offset, verdict, is_renamed, is_doubted, details"
+
 _SCHEMA = """
 CREATE TABLE jobs (
   offset INTEGER PRIMARY KEY, queue, id, timestamp, state, score, is_parent, is_child, verdict,
-  is_doubted, is_renamed, details, list, position
+  is_doubted, is_renamed, details, place, mark, list, position
 );
 CREATE INDEX ids ON jobs (queue, id);
 """
@@ -65,6 +67,7 @@ CREATE INDEX ids ON jobs (queue, id);
 
 - `is_doubted`: the file or the server says that the job may never have been removed.
 - `details`: the rest of the `unscored` verdict from jobs.lua, or one of `stuck.KINDS`.
+- `place`, `mark`: `JobLine.place` and `Entry.mark`, as the job was saved.
 - `list`, `position`: the list that holds the job's id, and the index from its head.
 """
 
@@ -153,8 +156,16 @@ class Survey:
 
     def entry(self, offset: int) -> Entry:
         """Return a job as it is to be written."""
-        columns = "verdict, is_renamed, is_doubted, details"
-        ((verdict, is_renamed, is_doubted, details),) = self.rows(columns, "offset = ?", offset)
+        (row,) = self.rows(_ENTRY_COLUMNS, "offset = ?", offset)
+        return self._build_entry(row)
+
+    def read_entries(self, condition: str, *values: object) -> Iterator[tuple[int, Entry]]:
+        """Yield the jobs that meet a condition as they are to be written, with their offsets."""
+        for row in self.rows(_ENTRY_COLUMNS, condition, *values):
+            yield row[0], self._build_entry(row)
+
+    def _build_entry(self, row: Sequence[Any]) -> Entry:
+        offset, verdict, is_renamed, is_doubted, details = row
         saved = self.job(offset)
         job = self.renames.apply(saved)
         stamp = ""
@@ -232,7 +243,8 @@ class Survey:
                 offsets.append(offset)
                 yield Entry(job, job.id)
 
-        for batch in batches(entries(), 2 * BATCH, destination.batch_bytes):
+        batch_size = CHECK_BATCH * destination.pipeline_depth
+        for batch in batches(entries(), batch_size, destination.batch_bytes):
             replies = [*destination.inspect(batch)]
             if renamed := [index for index, reply in enumerate(replies) if reply == "renamed"]:
                 for index in renamed:
@@ -245,7 +257,7 @@ class Survey:
             rows = [
                 self._row(number, *values) for values in zip(offsets, batch, replies, strict=True)
             ]
-            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 12}NULL, NULL)", rows)  # noqa: S608
+            self.database.executemany(f"INSERT INTO jobs VALUES ({'?, ' * 14}NULL, NULL)", rows)  # noqa: S608
             offsets.clear()
 
     def _row(self, number: int, offset: int, entry: Entry, reply: str) -> tuple[object, ...]:
@@ -265,10 +277,11 @@ class Survey:
             # The saved job never left its queue, so it would run twice.
             verdict = "before"
         score = float(job.place) if job.state in SCORED else None
+        # sqlite3 binds an int several times as fast as a bool.
         return (
             offset, number, to_bytes(job.id), to_bytes(job.fields["timestamp"]), job.state, score,
-            _waits_for_saved_children(job), _is_awaited(job), verdict, is_doubted,
-            job.id != entry.saved_id, details,
+            int(_waits_for_saved_children(job)), int(_is_awaited(job)), verdict, int(is_doubted),
+            int(job.id != entry.saved_id), details, to_bytes(job.place), entry.mark,
         )  # fmt: skip
 
     def _walk_lists(self, number: int, destination: Destination) -> bool:
@@ -325,6 +338,8 @@ class Survey:
 
     def _resolve_repeats(self) -> None:
         """In concatenated files, restore a job once. Another job with its id is a conflict."""
+        if not any(self.rows("1", "1 GROUP BY queue, id HAVING count(*) > 1 LIMIT 1")):
+            return
         earlier = (
             "SELECT 1 FROM jobs AS other WHERE other.queue = jobs.queue AND other.id = jobs.id"
             " AND other.offset < jobs.offset"

@@ -71,6 +71,12 @@ def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, E
     return database.executemany("INSERT OR IGNORE INTO saved VALUES (?, ?, ?, ?, ?)", rows).rowcount
 
 
+def record_unchanged(database: sqlite3.Connection, condition: str) -> int:
+    """Like `record`, for jobs of a survey that keep their saved ids and places. Reads no file."""
+    jobs = f"SELECT queue, id, place, mark, offset FROM jobs WHERE {condition}"  # noqa: S608
+    return database.execute(f"INSERT OR IGNORE INTO saved {jobs}").rowcount
+
+
 class WaitList:
     """Restores the recorded jobs of one queue. After each step the list is valid and in order.
 
@@ -126,26 +132,23 @@ class WaitList:
         query = f"SELECT count(*) FROM runs WHERE {condition}"  # noqa: S608  our own conditions
         return int(self._database.execute(query).fetchone()[0])
 
-    def _batches(self, condition: str, most: int) -> Iterator[list[Entry]]:
+    def _read_entries(self, condition: str) -> Iterator[Entry]:
         query = f"SELECT offset, anchor, position FROM runs WHERE {condition}"  # noqa: S608
-
-        def entries() -> Iterator[Entry]:
-            for offset, anchor, position in self._database.execute(query):
-                entry = self._load(offset)
-                entry.line.place = "" if position is None else to_text(anchor)
-                yield entry
-
-        return batches(entries(), most, self._to.batch_bytes)
+        for offset, anchor, position in self._database.execute(query):
+            entry = self._load(offset)
+            entry.line.place = "" if position is None else to_text(anchor)
+            yield entry
 
     def _write(self, action: Action, condition: str, most: int) -> None:
-        for batch in self._batches(condition, most):
-            self._tell(batch, self._to.write(action, batch))
+        for batch, verdicts in self._to.write_batches(action, self._read_entries(condition), most):
+            self._tell(batch, verdicts)
 
     def _stage_and_merge(self) -> bool:
         """Stage the jobs, merge them into the list, and return whether that succeeded."""
         refused = []
-        for batch in self._batches("1", self._batch):
-            for entry, verdict in zip(batch, self._to.write("stage", batch), strict=True):
+        entries = self._read_entries("1")
+        for batch, verdicts in self._to.write_batches("stage", entries, self._batch):
+            for entry, verdict in zip(batch, verdicts, strict=True):
                 if verdict != "back":
                     self._tell([entry], [verdict])
                     refused.append((to_bytes(entry.line.id),))
@@ -153,7 +156,7 @@ class WaitList:
         self._database.executemany("DELETE FROM runs WHERE id = ?", refused)
         for _attempt in range(MERGES):
             if _Merge(self._database, self._to).run():
-                for batch in self._batches("1", self._batch):
+                for batch in batches(self._read_entries("1"), self._batch):
                     self._tell(batch, ["back"] * len(batch))
                 return True
         return False

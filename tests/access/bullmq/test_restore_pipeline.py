@@ -1,0 +1,89 @@
+"""A restore sends several batches at once to a distant server, and still keeps the order."""
+
+import pytest
+
+from sturdis.access.redis.client import Link
+from sturdis.errors import TargetError
+from sturdis.model.address import Address
+from sturdis.queues import restore
+from sturdis.queues.export_run import export
+from tests.support import empty_server
+from tests.support.bad_links import LatencyProxy
+from tests.support.queue_exports import QUEUE, add, contents, put_back, save, waiting
+from tests.support.servers import LOOPBACK
+
+started = empty_server.started
+link = empty_server.link
+
+pytestmark = [pytest.mark.tier("embedded"), pytest.mark.slow]
+
+JOBS = [*range(1, 9)]
+
+
+def restore_from_afar(link, file, before_pipeline=lambda commands: commands, batch=2):
+    """Restore through a slow proxy. `before_pipeline` returns the batches to send."""
+    pipelines = []
+
+    class ObservedLink(Link):
+        def call_all(self, commands):
+            if commands[1:] and commands[0][0] == "EVALSHA" and "check" not in commands[0]:
+                pipelines.append(commands)
+                commands = before_pipeline(commands)
+            return super().call_all(commands)
+
+    with (
+        LatencyProxy(link.address.port, delay_ms=13) as proxy,
+        ObservedLink(Address(LOOPBACK, proxy.port)) as distant,
+    ):
+        result = restore.restore(distant, file, restore.read(file), lambda _back: None, batch=batch)
+    assert pipelines
+    return result
+
+
+def test_restores_a_paused_queue_exactly(link, tmp_path):
+    add(link, *range(1, 200), data=b"\xff")
+    add(link, "done", listed=False, finishedOn=5)
+    link.call("ZADD", "bull:mails:completed", 5, "done")
+    link.call("HSET", "bull:mails:meta", "paused", 1)
+    link.call("SET", "bull:mails:id", 199)
+    expected = contents(link)
+    export(link, tmp_path / "jobs")
+    link.call("FLUSHALL")
+    result = restore_from_afar(link, tmp_path / "jobs", batch=60)
+    assert contents(link) == expected
+    assert result.by_state == {"waiting": 199, "completed": 1}
+    assert result.paused == [QUEUE]
+
+
+def test_merges_with_newer_jobs(link, tmp_path):
+    add(link, 100)
+    assert restore_from_afar(link, save(tmp_path / "jobs", JOBS)).back == len(JOBS)
+    assert waiting(link) == [*JOBS, 100]
+
+
+def test_no_batch_overtakes_a_refused_batch(link, tmp_path):
+    file = save(tmp_path / "jobs", JOBS)
+    refusal = ("EVAL", "return redis.error_reply('OOM refused by the test')", 0)
+    with pytest.raises(TargetError):
+        restore_from_afar(link, file, lambda commands: [commands[0], refusal, *commands[2:]])
+    assert waiting(link) == [1, 2]
+    put_back(link, file)
+    assert waiting(link) == JOBS
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (("SCRIPT", "FLUSH"), JOBS),
+        (("HSET", "bull:mails:2", "timestamp", 99), [1, *JOBS[2:]]),
+    ],
+    ids=["script not cached", "id taken meanwhile"],
+)
+def test_resends_batches_that_did_not_run(link, tmp_path, change, expected):
+    def change_server(commands):
+        link.call(*change)
+        return commands
+
+    result = restore_from_afar(link, save(tmp_path / "jobs", JOBS), change_server)
+    assert result.back == len(expected)
+    assert waiting(link) == expected
