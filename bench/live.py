@@ -17,12 +17,13 @@ from pathlib import Path
 
 from tests.data.restore.live import trial
 from tests.data.restore.live.ledger import Verdict
-from tests.data.restore.live.trial import MODES, SCENARIOS, Scenario
+from tests.data.restore.live.trial import LIBRARIES, MODES, SCENARIOS, Scenario
 from tests.support import preloaded
 
 from bench.throughput import has_bullmq
 
-ROW = "{:<8} {:<14} {:>6} {:>6} {:>8} {:>7} {:>6} {:>7}"
+ROW = "{:<8} {:<7} {:<18} {:>6} {:>6} {:>8} {:>9} {:>7} {:>6} {:>7}"
+COLUMNS = ("passed", "jobs", "restored", "left open", "excused", "faults", "longest")
 
 SHOWN_NAMES = 5
 
@@ -32,6 +33,7 @@ class Result:
     seed: int
     verdict: Verdict = field(default_factory=Verdict)
     restored: int = 0
+    left_open: int = 0
     seconds: float = 0
     kept_in: Path | None = None
 
@@ -42,6 +44,16 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3], metavar="SEED")
     parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
     parser.add_argument("--losses", nargs="+", choices=losses, default=losses)
+    parser.add_argument("--libraries", nargs="+", choices=LIBRARIES, default=LIBRARIES)
+    parser.add_argument(
+        "--delay-ms",
+        type=int,
+        nargs="?",
+        const=40,
+        default=0,
+        metavar="MS",
+        help="round-trip time between Sturdis and Redis (without a value: 40)",
+    )
     parser.add_argument("--parallel", type=int, default=3, help="runs at a time (default: 3)")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep failed runs in DIR")
     return parser.parse_args(arguments)
@@ -60,15 +72,17 @@ def run(*arguments: str) -> bool:
     scenarios = [
         scenario
         for scenario in SCENARIOS
-        if scenario.mode in options.modes and loss_name(scenario) in options.losses
+        if scenario.mode in options.modes
+        and loss_name(scenario) in options.losses
+        and scenario.library in options.libraries
     ]
-    print(ROW.format("mode", "loss", "passed", "jobs", "restored", "excused", "faults", "longest"))
+    print(ROW.format("mode", "library", "loss", *COLUMNS))
     results: list[Result] = []
     with preloaded.serving():
         pool = ThreadPoolExecutor(options.parallel)
         try:
             runs = {
-                scenario: [pool.submit(play, scenario, n, options.keep) for n in options.seeds]
+                scenario: [pool.submit(play, scenario, n, options) for n in options.seeds]
                 for scenario in scenarios
             }
             for scenario, futures in runs.items():
@@ -86,18 +100,19 @@ def run(*arguments: str) -> bool:
     return not any(result.verdict.faults for result in results)
 
 
-def play(scenario: Scenario, seed: int, keep: Path | None) -> Result:
+def play(scenario: Scenario, seed: int, options: argparse.Namespace) -> Result:
     result, began = Result(seed), time.monotonic()
     with tempfile.TemporaryDirectory(prefix=f"{scenario}-{seed}-") as name:
         directory = Path(name)
         try:
-            facts, result.verdict = trial.run(scenario, seed, directory)
+            facts, result.verdict = trial.run(scenario, seed, directory, options.delay_ms)
             result.restored = facts.restored_jobs
+            result.left_open = facts.may_have_run
         except Exception as error:  # noqa: BLE001  the other runs continue
             (directory / "traceback.log").write_text(traceback.format_exc())
             result.verdict.enter(repr(error), "trial aborted")
-        if keep and result.verdict.faults:
-            result.kept_in = Path(shutil.copytree(directory, keep / directory.name))
+        if options.keep and result.verdict.faults:
+            result.kept_in = Path(shutil.copytree(directory, options.keep / directory.name))
     result.seconds = time.monotonic() - began
     return result
 
@@ -108,11 +123,12 @@ def print_row(scenario: Scenario, results: Sequence[Result]) -> None:
         f"{sum(not verdict.faults for verdict in verdicts)}/{len(verdicts)}",
         sum(verdict.jobs for verdict in verdicts),
         sum(result.restored for result in results),
+        sum(result.left_open for result in results),
         sum(len(names) for verdict in verdicts for names in verdict.excused.values()),
         sum(len(names) for verdict in verdicts for names in verdict.faults.values()),
         f"{max(result.seconds for result in results):.0f}s",
     )
-    print(ROW.format(scenario.mode, loss_name(scenario), *cells))
+    print(ROW.format(scenario.mode, scenario.library, loss_name(scenario), *cells))
     for result in results:
         for fault, names in result.verdict.faults.items():
             print(f"  seed {result.seed}: {fault} ({len(names)}): {', '.join(names[:SHOWN_NAMES])}")

@@ -1,10 +1,12 @@
-"""A TCP proxy that is slow, drops connections, or goes silent."""
+"""TCP proxies that are slow or distant, drop connections, or go silent."""
 
+import contextlib
+import queue
 import socket
 import threading
 import time
 
-from tests.support.servers import TcpProxy
+from tests.support.servers import LOOPBACK, TcpProxy
 
 FAULTS = ("slow", "dropping", "silent")
 
@@ -52,3 +54,46 @@ class BadLink(TcpProxy):
     def __exit__(self, *error):
         self._closing.set()
         super().__exit__(*error)
+
+
+class LatencyProxy(TcpProxy):
+    """Adds `delay_ms` to each round trip, without limiting the bandwidth."""
+
+    request_queue_size = 128  # all clients reconnect at once after a restart
+
+    def __init__(self, target, delay_ms=0):
+        super().__init__(target)
+        self._one_way_seconds = delay_ms / 2000
+
+    def finish_request(self, request, _address):
+        with (
+            contextlib.suppress(OSError),
+            socket.create_connection((LOOPBACK, self.target)) as server,
+        ):
+            threads = []
+            for source, sink in ((request, server), (server, request)):
+                sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                in_flight = queue.SimpleQueue()
+                threads += [
+                    threading.Thread(target=self._receive, args=(source, in_flight), daemon=True),
+                    threading.Thread(target=self._deliver, args=(sink, in_flight), daemon=True),
+                ]
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join()
+
+    def _receive(self, source, in_flight):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                in_flight.put((time.monotonic() + self._one_way_seconds, data))
+        in_flight.put(None)
+
+    def _deliver(self, sink, in_flight):
+        with contextlib.suppress(OSError):
+            for due, data in iter(in_flight.get, None):
+                if (seconds := due - time.monotonic()) > 0:
+                    time.sleep(seconds)
+                sink.sendall(data)
+        with contextlib.suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)

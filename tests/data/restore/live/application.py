@@ -7,10 +7,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests import tiers
-from tests.data.restore.live.ledger import Stored
+from tests.data.restore.live.ledger import IDLE_QUEUE, PAUSED_QUEUE, Stored
 from tests.support.servers import PATIENCE
 
 QUEUES = ("emails", "invoices", "albums", "photos", "syncs")
+"""The busy queues."""
+
+ALL_QUEUES = (*QUEUES, IDLE_QUEUE, PAUSED_QUEUE)
 
 SURVEY = """
 local found = {}
@@ -48,10 +51,10 @@ class Application:
 
 
 @contextmanager
-def running(port, seed, directory):
+def running(port, seed, directory, library):
     ledger = directory / "ledger.jsonl"
     script = Path(__file__).with_suffix(".mjs")
-    command = [tiers.program("node"), script, str(port), str(seed), ledger]
+    command = [tiers.program("node"), script, str(port), str(seed), ledger, library]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (
         (directory / "application.log").open("w") as log,
@@ -66,12 +69,21 @@ def running(port, seed, directory):
 def survey(server):
     """Return the jobs on the server that have not completed."""
     jobs = []
-    for row in server.call("EVAL", SURVEY, 0, *QUEUES):
+    for row in server.call("EVAL", SURVEY, 0, *ALL_QUEUES):
         queue, job_id, state, data = (field.decode() for field in row)
         scheduler = job_id.split(":")[1] if job_id.startswith("repeat:") else ""
-        jobs.append(Stored(queue, job_id, state, json.loads(data).get("uid", ""), scheduler))
+        values = json.loads(data)
+        scheduler = values.get("scheduler", scheduler)  # Bull has only a hash of it in the ID
+        jobs.append(Stored(queue, job_id, state, values.get("uid", ""), scheduler))
     return jobs
 
 
-def paused_queues(server):
-    return [queue for queue in QUEUES if server.call("HEXISTS", f"bull:{queue}:meta", "paused")]
+def paused_queues(server, library):
+    if library == "bull":
+        return [queue for queue in ALL_QUEUES if server.call("EXISTS", f"bull:{queue}:meta-paused")]
+    return [queue for queue in ALL_QUEUES if server.call("HEXISTS", f"bull:{queue}:meta", "paused")]
+
+
+def read_concurrency(server):
+    """Return the global concurrency of the idle queue. Bull has no such setting."""
+    return server.call("HGET", f"bull:{IDLE_QUEUE}:meta", "concurrency")

@@ -1,11 +1,22 @@
 """Accounts for every job of a live trial. Pure: all times are epoch milliseconds from the input."""
 
+import itertools
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 SCHEDULERS = ("heartbeat", "billing")
+SLOW_SCHEDULERS = ("weekly", "yearly")
+
+IDLE_QUEUE = "reports"
+PAUSED_QUEUE = "payouts"
+
+DORMANT_STATES = {"reminder": ("delayed",), "payout": ("wait", "paused"), "broken": ("failed",)}
+"""The kinds of job that cannot have run unobserved, and the states that they must come back in."""
+
+MAX_UNOBSERVED_MS = 5_000
+"""The default of `--max-unobserved`."""
 
 UNSTORED_MS = 2_000
 """The manual promises one second. The other second is for the application's own delays."""
@@ -15,12 +26,17 @@ PARTIAL_LOSSES = ("obliterate", "drain", "eviction")
 
 CRASHES = ("restart", "rollback")
 
+SNAPSHOT_RESTARTS = ("snapshot", "idle-snapshot")
+ORDINARY_RESTARTS = ("stack", *SNAPSHOT_RESTARTS, "replacement")
+
 # What the manual excuses.
 RECENT_LOST = "lost, added just before the loss"
 RECENT_REPEATED = "ran twice, ran just before the loss"
 ACTIVE_FAILED = "was active, came back as failed"
 ACTIVE_REPEATED = "was active, ran again"
 ROLLED_BACK = "ran twice, brought back by the rollback"
+UNOBSERVED_REPEATED = "ran twice, ran while the backup process was down"
+UNKNOWN_REPEATED = "ran twice, Bull job of the snapshot restored manually"
 RELEASED_PARENT = "parent released by the loss"
 EVICTED_HELD_JOB = "held job or its deduplication key evicted"
 EVICTED_RESULTS = "results evicted without their parent"
@@ -48,14 +64,22 @@ class Facts:
     mode: str
     loss: str
     auto: bool = False
+    library: str = "bullmq"
     stored_until: int = 0
     """What `archive status` last reported before the loss."""
     loss_began: int = 0
     loss_ended: int = 0
+    backup_stopped: int | None = None
+    restart_ended: int = 0
+    """When the new server answered."""
     snapshot: tuple[int, int] | None = None
     """When the snapshot of a rollback was begun and finished."""
     evicted: list[str] = field(default_factory=list)
+    may_have_run: int = 0
+    """The jobs that the automatic restore left as an open loss."""
+    after_auto_restore: list[Stored] = field(default_factory=list)
     restore_began: int = 0
+    """When the manual restore began, if there was one."""
     restore_ended: int = 0
     restored_jobs: int = 0
     before_restore: list[Stored] = field(default_factory=list)
@@ -74,6 +98,14 @@ class Facts:
     def unstored_since(self):
         """On a busy machine the backup can lag by more, and `archive status` then says so."""
         return min(self.stored_until, self.loss_began - UNSTORED_MS)
+
+    @property
+    def unobserved_ms(self):
+        """How long the old server kept working after the backup process had exited."""
+        return max(0, self.loss_ended - self.backup_stopped) if self.backup_stopped else 0
+
+    def is_after_manual_restore(self, run):
+        return 0 < self.restore_began <= run.started
 
     def is_recent(self, began, ended):
         """Return whether a period overlaps the time that the backup may have missed."""
@@ -109,6 +141,10 @@ class Job:
     runs: dict[int, Run] = field(default_factory=dict)
 
     @property
+    def kind(self):
+        return self.uid.rpartition("-")[0]
+
+    @property
     def successes(self):
         return [run for run in self.runs.values() if run.finished]
 
@@ -133,7 +169,11 @@ def judge(events, facts):
     for job in jobs:
         _judge_job(job, facts, stalls, verdict)
 
-    for name in SCHEDULERS:
+    schedulers = SCHEDULERS
+    if facts.loss in ORDINARY_RESTARTS:
+        schedulers += SLOW_SCHEDULERS
+        _judge_auto_restore(jobs, facts, verdict)
+    for name in schedulers:
         upcoming = sum(job.scheduler == name and job.is_runnable for job in facts.remaining)
         if upcoming != 1:
             verdict.enter(name, "scheduler doubled" if upcoming else "scheduler dead")
@@ -173,10 +213,38 @@ def _jobs(events):
     return [*jobs.values()]
 
 
+def _judge_auto_restore(jobs, facts, verdict):
+    """Check what must be back before any manual command."""
+    for job in jobs:
+        is_stored = job.added and job.added < facts.stored_until
+        if job.kind not in DORMANT_STATES or not is_stored:
+            continue
+        states = [stored.state for stored in facts.after_auto_restore if stored.uid == job.uid]
+        if not states:
+            verdict.enter(job.uid, "missing after the automatic restore")
+        elif len(states) > 1 or states[0] not in DORMANT_STATES[job.kind]:
+            verdict.enter(job.uid, f"restored as {' and '.join(states)}")
+
+    for name in SLOW_SCHEDULERS:
+        states = [job.state for job in facts.after_auto_restore if job.scheduler == name]
+        if not states:
+            verdict.enter(name, "missing after the automatic restore")
+        elif len(states) - states.count("active") > 1:
+            verdict.enter(name, "scheduler doubled by the automatic restore")
+
+    is_brief = facts.restart_ended - facts.unstored_since < MAX_UNOBSERVED_MS
+    is_bull_rollback = facts.library == "bull" and facts.snapshot
+    if facts.may_have_run and is_brief and not (facts.backup_stopped or is_bull_rollback):
+        verdict.enter(f"{facts.may_have_run} jobs", "left open although observed")
+
+
 def _judge_job(job, facts, stalls, verdict):
     states = [stored.state for stored in facts.remaining if stored.uid == job.uid]
     successes = job.successes
-    if "waiting-children" in states:
+    if job.kind == "broken":
+        if states != ["failed"] or successes:
+            verdict.enter(job.uid, "did not stay failed")
+    elif "waiting-children" in states:
         verdict.enter(job.uid, "parent hangs")
     elif "failed" in states:
         fault = "ran, but is in failed" if successes else "never ran, is in failed"
@@ -186,8 +254,12 @@ def _judge_job(job, facts, stalls, verdict):
     elif job.added and not successes:
         verdict.enter(job.uid, "never ran", _excuse_for_loss(job, facts))
 
-    for earlier in successes[:-1]:
-        verdict.enter(job.uid, "ran twice", _excuse_for_repeat(job, earlier, facts, stalls))
+    for run, repeat in itertools.pairwise(successes):
+        if facts.loss in ORDINARY_RESTARTS:
+            excuse = _excuse_for_repeat_after_restart(job, run, repeat, facts, stalls)
+        else:
+            excuse = _excuse_for_repeat(job, run, facts, stalls)
+        verdict.enter(job.uid, "ran twice", excuse)
     # If a parent ran twice, one run with all results is enough: the repeat is judged above.
     if successes and all(run.missing for run in successes):
         excuse = _excuse_for_missing_results(job, successes[0], facts)
@@ -199,26 +271,26 @@ def _judge_job(job, facts, stalls, verdict):
 def _excuse_for_loss(job, facts):
     if any(f"bull:syncs:{kind}:{job.held_by}" in facts.evicted for kind in ("dn", "de")):
         return EVICTED_HELD_JOB
+    if facts.loss in ORDINARY_RESTARTS and job.added < facts.stored_until:
+        return None
     return RECENT_LOST if facts.is_recent(job.sent, job.added) else None
 
 
 def _may_be_failed(job, facts):
     """Return whether the backup may have last seen a job as active."""
-    if facts.auto:
+    if facts.auto and not facts.may_have_run:
         return False
     return any(facts.is_recent(run.fetched, run.confirmed) for run in job.runs.values())
 
 
 def _excuse_for_repeat(job, run, facts, stalls):
     """Return why a job may run again after this successful run; None if it must not."""
-    if facts.snapshot and job.sent <= facts.snapshot[1] and run.confirmed >= facts.snapshot[0]:
+    if _is_in_snapshot(job, run, facts):
         return ROLLED_BACK
     was_active = run.fetched <= facts.loss_ended and run.confirmed >= facts.loss_began
     if was_active and (facts.auto or job.uid in facts.retried):
         return ACTIVE_REPEATED
-    # BullMQ itself repeats a job whose lock was deleted or has expired.
-    has_stalled = any((stall["queue"], stall["id"]) == (run.queue, run.id) for stall in stalls)
-    if has_stalled and run.confirmed == math.inf:
+    if _has_stalled(run, stalls):
         return ACTIVE_REPEATED
 
     # Replication misses nothing, unless the server dies.
@@ -231,6 +303,45 @@ def _excuse_for_repeat(job, run, facts, stalls):
     # ioredis sends a command again if the server stopped before it replied.
     was_resent = job.added and job.sent <= facts.loss_ended and job.added >= facts.loss_began
     return RECENT_REPEATED if was_resent and facts.loss in ("none", *CRASHES) else None
+
+
+def _excuse_for_repeat_after_restart(job, run, repeat, facts, stalls):
+    """Like `_excuse_for_repeat`, but only a manual restore may repeat what is known to be risky."""
+    is_manual = facts.is_after_manual_restore(repeat)
+    if _has_stalled(run, stalls):
+        return ACTIVE_REPEATED
+    # ioredis sends a command again if the server stopped before it replied.
+    if job.added and job.sent <= facts.loss_ended <= job.added:
+        return RECENT_REPEATED
+
+    # The new server ran it, so the restore could have known. Only Bull leaves no evidence.
+    if run.fetched > facts.loss_ended:
+        is_unknown = facts.library == "bull" and _is_in_snapshot(job, run, facts)
+        return UNKNOWN_REPEATED if is_unknown and is_manual else None
+
+    if _is_in_snapshot(job, run, facts):
+        return ROLLED_BACK
+    if facts.unobserved_ms > MAX_UNOBSERVED_MS and not is_manual:
+        return None
+    return _excuse_for_unstored_run(run, facts)
+
+
+def _excuse_for_unstored_run(run, facts):
+    if run.confirmed >= facts.loss_ended:
+        return ACTIVE_REPEATED
+    if facts.unobserved_ms and run.confirmed >= facts.loss_began:
+        return UNOBSERVED_REPEATED
+    return RECENT_REPEATED if run.confirmed >= facts.stored_until else None
+
+
+def _is_in_snapshot(job, run, facts):
+    return facts.snapshot and job.sent <= facts.snapshot[1] and run.confirmed >= facts.snapshot[0]
+
+
+def _has_stalled(run, stalls):
+    """Return whether the library repeated a job because its lock was deleted or has expired."""
+    is_reported = any((stall["queue"], stall["id"]) == (run.queue, run.id) for stall in stalls)
+    return is_reported and run.confirmed == math.inf
 
 
 def _excuse_for_missing_results(parent, run, facts):

@@ -1,6 +1,7 @@
 """The ways in which a live trial loses jobs. Each takes the running trial."""
 
 import contextlib
+import signal
 
 import redis
 
@@ -91,7 +92,7 @@ def eviction(trial):
 
 def unseen_flush(trial):
     """Flush while the backup process is down, and the application keeps working."""
-    trial.deployment.kill_backup()
+    trial.deployment.stop_backup(signal.SIGKILL)
     clock.sleep(trial.random.uniform(0.3, 1))
     trial.deployment.server.call("FLUSHALL")
 

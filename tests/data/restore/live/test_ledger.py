@@ -113,3 +113,69 @@ def test_a_held_job_may_be_lost_only_if_it_or_its_key_was_evicted():
 )
 def test_faults_of_schedulers_queues_and_commands_are_found(changes, fault):
     assert judged([], **changes) == ([fault], [])
+
+
+ALL_NEXT_JOBS = [
+    *NEXT_JOBS,
+    *(Stored("q", name, "delayed", scheduler=name) for name in ledger.SLOW_SCHEDULERS),
+]
+
+RAN_TWICE = (["ran twice"], [])
+
+
+def judge_restart(events, **changes):
+    facts = {
+        "loss": "stack",
+        "auto": True,
+        "stored_until": RECENT,
+        "restore_began": 0,
+        "restart_ended": LOSS,
+        "after_auto_restore": ALL_NEXT_JOBS,
+        "remaining": ALL_NEXT_JOBS,
+    }
+    return judged(events, **facts | changes)
+
+
+def test_a_restart_excuses_nothing_that_the_backup_had_stored():
+    assert judge_restart(added(RECENT)) == ([], [ledger.RECENT_LOST])
+    assert judge_restart(added(RECENT - 1)) == (["never ran"], [])
+    assert judge_restart(added(EARLY) + ran(RECENT) + ran(LATE)) == ([], [ledger.RECENT_REPEATED])
+    assert judge_restart(added(EARLY) + ran(RECENT - 1) + ran(LATE)) == RAN_TWICE
+
+
+def test_only_a_manual_restore_repeats_jobs_after_a_long_unobserved_period():
+    events = added(EARLY) + ran(RECENT) + ran(LATE)
+    excused = ([], [ledger.UNOBSERVED_REPEATED])
+    long_period = {"loss_began": EARLY, "backup_stopped": EARLY}
+    assert judge_restart(events, loss_began=RECENT, backup_stopped=RECENT) == excused
+    assert judge_restart(events, **long_period) == RAN_TWICE
+    assert judge_restart(events, **long_period, restore_began=RESTORE) == excused
+
+
+def test_a_job_of_the_snapshot_runs_only_once_on_the_new_server():
+    events = added(EARLY) + ran(BETWEEN) + ran(LATE)
+    rollback = {"loss": "snapshot", "snapshot": (EARLY + 1, EARLY + 2)}
+    assert judge_restart(events, **rollback, library="bull") == RAN_TWICE
+    manual = rollback | {"restore_began": RESTORE}
+    assert judge_restart(events, **manual) == RAN_TWICE
+    assert judge_restart(events, **manual, library="bull") == ([], [ledger.UNKNOWN_REPEATED])
+
+
+@pytest.mark.parametrize(
+    ("states", "faults"),
+    [
+        (["delayed"], []),
+        ([], ["missing after the automatic restore"]),
+        (["wait"], ["restored as wait"]),
+        (["delayed", "delayed"], ["restored as delayed and delayed"]),
+    ],
+)
+def test_a_job_that_is_not_due_comes_back_automatically(states, faults):
+    events = [event | {"uid": "reminder-1"} for event in added(EARLY) + ran(LATE)]
+    jobs = [Stored("q", "1", state, "reminder-1") for state in states]
+    assert judge_restart(events, after_auto_restore=ALL_NEXT_JOBS + jobs) == (faults, [])
+
+
+def test_an_observed_restart_leaves_no_open_loss():
+    assert judge_restart([], may_have_run=1) == (["left open although observed"], [])
+    assert judge_restart([], may_have_run=1, backup_stopped=RECENT) == ([], [])

@@ -15,6 +15,11 @@ SCENARIOS = (
     Scenario("exports", "drain"),
     Scenario("exports", "restart", auto=True),
     Scenario("stream", "unseen-flush"),
+    Scenario("exports", "stack", auto=True),
+    pytest.param(
+        Scenario("stream", "snapshot", auto=True, library="bull"),
+        marks=pytest.mark.tier("older-bullmq"),
+    ),
 )
 
 

@@ -9,11 +9,13 @@ from typing import NamedTuple
 
 from sturdis.access.local import clock
 from tests.data.restore.live import application, ledger
-from tests.data.restore.live.deployment import Deployment
+from tests.data.restore.live.deployment import FAST_SYNC, STOCK_SAVE_POINTS, Deployment
 from tests.data.restore.live.losses import LOSSES
+from tests.data.restore.live.restarts import RESTARTS
 from tests.support.servers import wait_until
 
 MODES = ("stream", "exports")
+LIBRARIES = ("bullmq", "bull")
 
 STEP_SECONDS = 90
 """A step that takes longer has failed. Only a failing trial waits that long."""
@@ -28,37 +30,55 @@ class Scenario(NamedTuple):
     mode: str
     loss: str
     auto: bool = False
+    library: str = "bullmq"
 
     def __str__(self):
-        return f"{self.mode}-{self.loss}{'-auto' * self.auto}"
+        suffix = "-bull" if self.library == "bull" else ""
+        return f"{self.mode}-{self.loss}{'-auto' * self.auto}{suffix}"
 
 
 SCENARIOS = (
     *(Scenario(mode, loss) for mode in MODES for loss in LOSSES),
     *(Scenario(mode, loss, auto=True) for mode in MODES for loss in ledger.CRASHES),
+    *(
+        Scenario(mode, loss, auto=True, library=library)
+        for library in LIBRARIES
+        for mode in MODES
+        for loss in RESTARTS
+    ),
 )
 
 
-def run(scenario, seed, directory):
+def run(scenario, seed, directory, delay_ms=0):
     """Run a trial in an empty directory, and return its facts and its verdict."""
     options = ["--exports"] * (scenario.mode == "exports") + ["--auto-restore"] * scenario.auto
     with ExitStack() as stack:
-        deployment = Deployment(stack, directory, options)
-        app = stack.enter_context(application.running(deployment.server.port, seed, directory))
-        trial = Trial(scenario, seed, deployment, app)
+        deployment = Deployment(
+            stack,
+            directory,
+            options,
+            settings=_choose_settings(scenario.loss),
+            has_proxy=scenario.loss == "replacement",
+            delay_ms=delay_ms,
+        )
+        port = deployment.application_port
+        app = stack.enter_context(application.running(port, seed, directory, scenario.library))
+        trial_class = RestartTrial if scenario.loss in RESTARTS else Trial
+        trial = trial_class(scenario, seed, deployment, app)
         trial.prepare()
         trial.lose_jobs()
-        if scenario.auto:
-            trial.await_auto_restore()
-        else:
-            trial.await_alert()
-            if scenario.loss != "none":
-                trial.restore()
+        trial.recover()
         trial.settle()
         verdict = ledger.judge(app.events(), trial.facts)
     result = {"verdict": vars(verdict), "facts": dataclasses.asdict(trial.facts)}
     (directory / "result.json").write_text(json.dumps(result))
     return trial.facts, verdict
+
+
+def _choose_settings(loss):
+    if loss not in RESTARTS:
+        return FAST_SYNC
+    return () if loss == "stack" else STOCK_SAVE_POINTS
 
 
 def has_alert(status):
@@ -72,15 +92,23 @@ def _is_far_off(job):
     return job.state == "delayed" and is_reminder
 
 
+def _is_due(job):
+    return job.uid and job.state in ("wait", "active") and job.queue != ledger.PAUSED_QUEUE
+
+
 class Trial:
     def __init__(self, scenario, seed, deployment, app):
         self.deployment = deployment
         self.application = app
+        self.seed = seed
         self.random = random.Random(seed)  # noqa: S311  no secret
         self.facts = ledger.Facts(*scenario)
 
     def survey(self):
         return application.survey(self.deployment.server)
+
+    def list_paused_queues(self):
+        return application.paused_queues(self.deployment.server, self.facts.library)
 
     def prepare(self):
         """Start the application and the backup, and build a backlog that the backup has stored."""
@@ -89,12 +117,19 @@ class Trial:
         deployment.start_backup()
         self._stored_in(1_000)
         if facts.loss == "rollback":
-            began = clock.now_ms()
-            deployment.server.call("SAVE")
-            facts.snapshot = (began, clock.now_ms())
+            self._save_snapshot()
             deployment.snapshot.replace(deployment.directory / "older.rdb")
         self.application.call("congest")
-        status = self._stored_in(ledger.UNSTORED_MS)
+        self._store_backlog(ledger.UNSTORED_MS)
+
+    def _save_snapshot(self):
+        began = clock.now_ms()
+        self.deployment.server.call("SAVE")
+        self.facts.snapshot = (began, clock.now_ms())
+
+    def _store_backlog(self, ms):
+        facts = self.facts
+        status = self._stored_in(ms)
         assert not facts.failures, facts.failures
         facts.alerts["before"] = has_alert(status)
         facts.stored_until = status.values["stored_until_ms"]
@@ -111,6 +146,16 @@ class Trial:
             clock.sleep(self.random.uniform(0.3, 1))
             self.deployment.start_backup()
 
+    def recover(self):
+        if self.facts.auto:
+            self.await_auto_restore()
+            return
+        self.await_alert()
+        if self.facts.loss != "none":
+            self.restore()
+            if self.list_paused_queues():
+                self._command("queues", "resume", self.deployment.url, "--restored")
+
     def await_alert(self):
         """Let the workers act on what is left, and see whether `archive status` alerts."""
         is_expected = self.facts.loss != "none"
@@ -119,16 +164,16 @@ class Trial:
         status = self._status(lambda status: has_alert(status) or not is_expected)
         self.facts.alerts["after"] = has_alert(status)
 
-    def restore(self):
-        """Restore every loss, and do what the result says is left to do."""
+    def restore(self, *options):
+        """Restore every loss, and retry the failed children that the result lists."""
         facts, url = self.facts, self.deployment.url
         facts.before_restore = self.survey()
         facts.restore_began = clock.now_ms()
         result = self._command(
-            "restore", self.deployment.store, "--into", url, "--loss", "all", "--yes"
+            "restore", self.deployment.store, "--into", url, "--loss", "all", *options, "--yes"
         )
         facts.restore_ended = clock.now_ms()
-        facts.restored_jobs = result.get("jobs", 0)
+        facts.restored_jobs += result.get("jobs", 0)
 
         failed = defaultdict(set)
         for loss in result.get("losses", ()):
@@ -137,26 +182,26 @@ class Trial:
         facts.retried = [job.uid for job in self.survey() if job.id in failed.get(job.queue, ())]
         for queue, ids in failed.items():
             self._command("queues", "retry", url, queue, *sorted(ids), "--yes")
-        if application.paused_queues(self.deployment.server):
-            self._command("queues", "resume", url, "--restored")
 
     def await_auto_restore(self):
         def results():
             events = self.deployment.backup_events("archive-auto-restore")
             return [event for event in events if event["state"] != "started"]
 
-        self._wait(results, "the automatic restore")
+        backup = self.deployment.backup
+        self._wait(lambda: results() or backup.poll() is not None, "the automatic restore")
         self.facts.restore_ended = clock.now_ms()
         for result in results():
             if result["state"] == "restored":
                 self.facts.restored_jobs += result["jobs"]
+                self.facts.may_have_run += result.get("may_have_run", 0)
             else:
                 self.facts.failures.append(f"auto-restore {result['state']}: {result['reason']}")
 
     def settle(self):
         """Let the workers finish all that can run, and record what remains."""
         facts, deployment, app = self.facts, self.deployment, self.application
-        facts.paused = application.paused_queues(deployment.server)
+        facts.paused = self.list_paused_queues()
         for queue in facts.paused:  # or each of its jobs would be a fault too
             self._command("queues", "resume", deployment.url, queue)
         ticks_before = app.call("ticks")
@@ -166,9 +211,10 @@ class Trial:
             ticks, jobs = app.call("ticks"), self.survey()
             app.call("promote", [(job.queue, job.id) for job in jobs if _is_far_off(job)])
             return all(
-                job.scheduler and ticks[job.scheduler] - ticks_before[job.scheduler] >= LAST_TICKS
+                job.scheduler in ticks
+                and ticks[job.scheduler] - ticks_before[job.scheduler] >= LAST_TICKS
                 for job in jobs
-                if job.is_runnable
+                if job.is_runnable and (job.scheduler not in ledger.SLOW_SCHEDULERS)
             )
 
         self._wait(is_idle, "the workers finish all jobs")
@@ -213,3 +259,67 @@ class Trial:
             wait_until(holds, step, seconds=STEP_SECONDS, every=POLL_SECONDS)
         except AssertionError as error:
             self.facts.failures.append(str(error))
+
+
+class RestartTrial(Trial):
+    """An ordinary restart. The application also has an idle queue and a paused queue."""
+
+    def prepare(self):
+        deployment = self.deployment
+        app = self.application
+        loss = self.facts.loss
+        # Stock Redis delays the first sync by five seconds. Until then, load only costs CPU time.
+        app.call("warmUp")
+        deployment.start_backup()
+        self._wait(lambda: not self.survey(), "the queues catch up")
+        self._wait(deployment.has_stored, "the first backup")
+        if loss == "idle-snapshot":
+            self._save_snapshot()
+        if loss == "replacement":
+            deployment.start_standby()
+            clock.sleep(self.random.uniform(2, 5))
+
+        for action in ("configure", "addDormantJobs", "start"):
+            app.call(action)
+        clock.sleep(1)  # some jobs finish, and must not run again
+        app.call("congest")
+        if loss == "snapshot":
+            self._save_snapshot()
+        app.call("addDormantJobs")
+        self._wait(
+            lambda: all(job.state == "failed" for job in self.survey() if "broken" in job.uid),
+            "the broken jobs fail",
+        )
+        self._concurrency = application.read_concurrency(deployment.server)
+        self._store_backlog(1_000)
+
+    def lose_jobs(self):
+        facts = self.facts
+        clock.sleep(self.random.uniform(0, 0.7))  # or the backup would always have just saved
+        self.deployment.note(f"loss: {facts.loss}")
+        facts.loss_began = clock.now_ms()
+        RESTARTS[facts.loss](self)
+        facts.restart_ended = clock.now_ms()
+        self.application.call("relieve")
+
+    def recover(self):
+        """Record what comes back automatically, and restore the open loss manually."""
+        facts = self.facts
+        self.await_auto_restore()
+        facts.after_auto_restore = self.survey()
+        self._check_settings("automatic")
+        if facts.may_have_run:
+            # Or a job that was wrongly restored would run later, and pass as manually restored.
+            backlog = {job.uid for job in facts.after_auto_restore if _is_due(job)}
+            self._wait(lambda: not any(job.uid in backlog for job in self.survey()), "the backlog")
+            facts.alerts["after"] = has_alert(self._status())
+            self.restore("--no-pause")
+            self._check_settings("manual")
+        self.application.call("resume", ledger.PAUSED_QUEUE)
+
+    def _check_settings(self, restore):
+        failures = self.facts.failures
+        if (paused := self.list_paused_queues()) != [ledger.PAUSED_QUEUE]:
+            failures.append(f"paused after the {restore} restore: {paused}")
+        if application.read_concurrency(self.deployment.server) != self._concurrency:
+            failures.append(f"global concurrency changed after the {restore} restore")
