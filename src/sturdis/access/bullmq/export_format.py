@@ -112,6 +112,8 @@ class QueueLine(QueuePart, kw_only=True):
     """The hash `meta`."""
     is_paused: bool
     last_id: Natural
+    must_pause: bool = False
+    """Whether a loss has taken its pause, so that a restore pauses it even if it is in use."""
 
 
 class SchedulerLine(QueuePart, kw_only=True):

@@ -48,7 +48,9 @@ def remark(loss: Loss) -> str:
         return f"{loss.short_id} raised no alert: {with_period(loss.description)}"
     if not loss.is_certain:
         return f"{loss.short_id} is not certain: {with_period(loss.description)}"
-    return f"{loss.short_id}: {with_period(loss.description)}" if loss.jobs is None else ""
+    if loss.jobs is None or not loss.is_recorded:
+        return f"{loss.short_id}: {with_period(loss.description)}"
+    return ""
 
 
 def restore_command(loss: Loss, advice: Advice, options: Sequence[str] = ()) -> str:

@@ -67,6 +67,8 @@ class Loss(Struct, frozen=True, kw_only=True):
     came_back: CameBack = ""
     command: str = ""
     """The Redis command that caused it, if the backup has seen a flush."""
+    is_recorded: bool = True
+    """False if only a comparison with the server shows it. It cannot be acknowledged yet."""
 
     @property
     def cause(self) -> str:
@@ -225,6 +227,9 @@ class Backup(Protocol):
 
     def last_stored_ms(self) -> int:
         """Return when the newest write or export was stored; 0 if there is none."""
+
+    def find_restart_points(self, since_ms: int) -> list[str]:
+        """Return the restore point before each restart since a time, even if it is no loss."""
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """Read each restore point in full. `tell` gets the parts read so far and their total."""

@@ -13,6 +13,7 @@ from typing import Literal
 from msgspec import Struct, field
 
 from sturdis.data.archive import layout
+from sturdis.data.archive.rollbacks import Cutoff
 from sturdis.errors import UsageError
 from sturdis.model import address, commands
 from sturdis.model.bullmq.changes import ended
@@ -256,6 +257,12 @@ class Comparison(Struct, kw_only=True):
     """Whether all its jobs before the gap were completed or failed."""
     was_drained: bool = False
     """Whether its events are complete, and a job is gone without a final event."""
+    cutoff: Cutoff | None = None
+    """For a queue without events after a restart, which jobs the server can have come back with."""
+    lacks_newer_job: bool = False
+    """With a `cutoff`, whether an unfinished job is gone that is newer than all survivors."""
+    lacks_future_job: bool = False
+    """Whether such a job was not due yet, so that no worker can have run it."""
 
     @property
     def went_on(self) -> bool:
@@ -266,7 +273,13 @@ class Comparison(Struct, kw_only=True):
     def went_back(self) -> bool:
         """Whether it has certainly been deleted, or put into an earlier state."""
         lacks_event = self.events is not None and self.events.is_complete
-        signs = (not self.exists, self.counter_fell, self.has_reused_id, lacks_event)
+        signs = (
+            not self.exists,
+            self.counter_fell,
+            self.has_reused_id,
+            self.lacks_future_job,
+            lacks_event,
+        )
         return not self.went_on and any(signs)
 
 
@@ -317,6 +330,8 @@ def _verdict(
     if has_old_data:
         if any_went_back:
             return "unknown", "the server kept some data, but another queue went back"
+        if queue.lacks_newer_job:
+            return "unknown", "it keeps no events, and its newest jobs are gone"
         return "intact", "the server kept its data"
     if any_went_back:
         return "lost", "no older data is left, and another queue went back"
@@ -325,13 +340,18 @@ def _verdict(
     return "unknown", "no older data is left, but all jobs may have run"
 
 
-def came_back(queues: Iterable[Comparison], *, is_same_history: bool) -> CameBack:
-    """Return what the server had after a gap in the backup, given all its earlier queues."""
+def came_back(
+    queues: Iterable[Comparison], *, is_same_history: bool, has_older_events: bool = False
+) -> CameBack:
+    """Return what the server had after a gap in the backup, given all its earlier queues.
+
+    `has_older_events` says that some queue has earlier events from the backup, but not the last.
+    """
     comparisons = [*queues]
     if is_same_history or any(queue.was_drained for queue in comparisons):
         return ""
     # A deleted queue keeps no job, and another server has none of this one's jobs.
-    if any(queue.went_back and queue.survivors for queue in comparisons):
+    if has_older_events or any(queue.went_back and queue.survivors for queue in comparisons):
         return "older"
     return "" if any(queue.survivors or queue.went_on for queue in comparisons) else "empty"
 

@@ -315,7 +315,10 @@ class Destination(Struct, frozen=True):
         return text(self._settings("plan settings", last_id, last_priority, line))
 
     def _settings(self, action: str, last_id: int, priority: int, line: QueueLine | None) -> Reply:
-        numbers = (last_id, priority, int(line is not None and line.is_paused))
+        pause = ""
+        if line is not None and line.is_paused:
+            pause = "lost" if line.must_pause else "saved"
+        numbers = (last_id, priority, pause)
         settings = _flat(line.settings.items()) if line else []
         return self.run("restore_queue", action, *numbers, *settings)
 

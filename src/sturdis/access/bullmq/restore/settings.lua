@@ -19,12 +19,13 @@ if action == "permissions" then
   return failure and redis.error_reply(failure) or 0
 end
 
--- ARGV: the last id, the last priority counter, whether it was paused, then the fields of `meta`.
+-- ARGV: the last id, the last priority counter, its pause (`saved`, `lost` or none), then the fields of `meta`.
 if action == "settings" then
   local is_anew = raise("id", take()) or call("EXISTS", base .. "id") == 0
   raise("pc", take())
-  local was_paused = take() == "1" and not is_paused
-  local pauses = was_paused and is_anew  -- otherwise somebody has resumed it since
+  local pause = take()
+  local was_paused = pause ~= "" and not is_paused
+  local pauses = was_paused and (is_anew or pause == "lost")  -- otherwise somebody has resumed it since
   while cursor < #ARGV do
     local name, value = take(), take()
     local is_wanted = pauses or name ~= "paused" and name ~= "sturdis:paused"

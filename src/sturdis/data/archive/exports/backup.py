@@ -118,6 +118,17 @@ class ExportsBackup:
         """See `Backup.last_stored_ms`."""
         return inventory.status(self.store).reported_ms
 
+    def find_restart_points(self, since_ms: int) -> list[str]:
+        """See `Backup.find_restart_points`."""
+        listing = storage.listing(self.store)
+        base_ms = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=0)
+        points = []
+        for time_ms in (time_ms for time_ms in listing.accidents if time_ms >= base_ms):
+            accident = storage.read_record(self.store, time_ms, of_accident=True).accident
+            if accident and accident.kind == "restart" and accident.noticed_ms >= since_ms:
+                points.append(shown_time(time_ms))
+        return points
+
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """See `Backup.verify`. An export is a single object, so no progress is reported."""
         return map(_point, inventory.list_exports(self.store, verify=True))

@@ -41,8 +41,14 @@ def with_returns(
     checked = []
     for loss in retention.recorded(newest, listing):
         states = [*_live_states(server, retention.missing(loss, listing), loss)]
-        restored = _restored_queues(store, loss, server, states, checkpoint) if states else []
-        updated = replace(loss, back=(*loss.back, *restored))
+        checks = _check_queues(store, loss, server, states, checkpoint) if states else []
+        restored = [check.name for check in checks if check.is_restored]
+        remaining = {check.name: check.missing for check in checks if check.is_partly_restored}
+        counts = tuple(
+            min(jobs, remaining.get(name) or jobs)
+            for name, jobs in zip(loss.queues, loss.counts, strict=False)
+        )
+        updated = replace(loss, back=(*loss.back, *restored), counts=counts)
         checked.append(replace(updated, is_made_up=not retention.missing(updated, listing)))
     return tuple(checked)
 
@@ -60,14 +66,14 @@ def _live_states(server: Paired, names: Sequence[Queue], loss: Loss) -> Iterator
                     yield replace(state, db=name.db or 0)
 
 
-def _restored_queues(
+def _check_queues(
     store: Store,
     loss: Loss,
     server: Paired,
     states: Sequence[QueueState],
     checkpoint: Callable[[], None],
-) -> list[Queue]:
-    """Return the queues among `states` that have all their jobs of a loss again."""
+) -> "list[_Check]":
+    """Check which jobs of a loss the queues in `states` have again."""
     with suppress_codes("archive.damaged"):  # `verify` reports damage
         record = storage.record_of(store, loss)
         exported = {state.name: state for state in record.queues}
@@ -79,16 +85,18 @@ def _restored_queues(
         for line, _content in storage.lines(store, record, checkpoint):
             if (name := (line.prefix, line.queue, line.db or 0)) in pending:
                 checks[name].add(line)
-                if checks[name].lacks_one:
+                if checks[name].lacks_one and not checks[name].is_partly_restored:
                     pending.discard(name)
             if not pending:
                 return []
-        return [check.name for check in checks.values() if check.finish()]
+        for check in checks.values():
+            check.finish()
+        return [*checks.values()]
     return []
 
 
 class _Check:
-    """Checks whether a live queue has the jobs of an export. Stops at the first missing job.
+    """Checks whether a live queue has the jobs of an export.
 
     An unfinished job counts as restored if the queue has it, has run it, or has a restore's mark
     for it. Finished jobs leave no trace when they are trimmed, so they count only if the export has
@@ -98,6 +106,7 @@ class _Check:
     def __init__(self, server: Paired, now: QueueState, exported: QueueState, loss: Loss) -> None:
         self.name = now.name
         self._live = now
+        self._file = loss.file
         self._is_eviction = loss.kind == "eviction"
         # The id of an evicted job stays in its list, and gets events although the job is gone.
         self._since = "" if self._is_eviction else exported.before.last_event
@@ -111,6 +120,18 @@ class _Check:
         self._restored: set[tuple[bytes, int]] | None = None
         self._ran: frozenset[bytes] = frozenset()
         self._had_finished = self._is_any_back = self.lacks_one = False
+        self.missing = 0
+        """The unfinished jobs that the queue lacks, among those that were checked."""
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether nothing is left to restore."""
+        return not self.lacks_one and (self._is_any_back or not self._had_finished)
+
+    @property
+    def is_partly_restored(self) -> bool:
+        """Whether a restore has brought back some jobs, so that the rest is worth counting."""
+        return self.lacks_one and bool(self._restored)
 
     def add(self, line: QueuePart) -> None:
         if isinstance(line, SchedulerLine) or (  # a scheduler stands in for its jobs
@@ -124,11 +145,14 @@ class _Check:
         if len(self._batch) >= AT_ONCE:
             self._check_batch()
 
-    def finish(self) -> bool:
-        """Check the last batch, and return whether the queue is fully restored."""
+    def finish(self) -> None:
+        """Check the last batch."""
         if self._batch:
             self._check_batch()
-        return not self.lacks_one and (self._is_any_back or not self._had_finished)
+        # Retention may have removed the finished jobs again.
+        if not self.lacks_one and not self.is_restored:
+            with keyspace.selected(self._link, self._queue.db):
+                self._is_any_back = history.has_file(self._link, self._queue, self._file)
 
     def _check_batch(self) -> None:
         batch = self._batch
@@ -142,7 +166,8 @@ class _Check:
         with keyspace.selected(link, queue.db):
             due_times = stuck.due_times(link, queue, schedulers)
             unfinished += self._next_jobs(schedulers, due_times)
-            self.lacks_one |= None in due_times or bool(self._missing_jobs(unfinished))
+            self.missing += due_times.count(None) + len(self._missing_jobs(unfinished))
+            self.lacks_one |= self.missing > 0
             if self._is_eviction:  # A parent can keep its hash, and lose only its set of children.
                 parents = [to_bytes(job.id) for job in unfinished if job.dependencies]
                 self.lacks_one |= bool(childless_parents(link, queue, parents))
@@ -157,7 +182,12 @@ class _Check:
         """Yield the lost jobs that the schedulers on the server still point to."""
         for scheduler, due in zip(schedulers, due_times, strict=True):
             ids = next_job_ids(to_bytes(scheduler.id), due) if due else ()
-            yield from filter(None, map(self._scheduled.get, ids))
+            for job in filter(None, map(self._scheduled.get, ids)):
+                key = self._queue.key(to_bytes(job.id))
+                (timestamp,) = ask(self._link, [("HGET", key, "timestamp")])
+                # Registering a scheduler again adds a job with the same ID and a new timestamp.
+                if timestamp in (None, to_bytes(job.fields["timestamp"])):
+                    yield job
 
     def _without_stubs(self, jobs: Sequence[bytes]) -> set[bytes]:
         """Drop the jobs that a worker ran without their data."""
@@ -181,7 +211,7 @@ class _Check:
             jobs = [
                 job for job, timestamp in zip(jobs, timestamps, strict=True) if timestamp != job[1]
             ]
-        return staged or jobs
+        return [*{*staged, *jobs}]
 
     def _read_history(self, file: str) -> set[tuple[bytes, int]]:
         """Read once which jobs were restored from the export, and which have run since it."""

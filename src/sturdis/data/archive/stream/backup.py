@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import pairwise, takewhile
 from typing import ClassVar
 
 import msgspec
@@ -15,6 +15,7 @@ from sturdis.access.reach.reached import Reached
 from sturdis.access.redis import client
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import evictions, lease, run, segments
+from sturdis.data.archive import losses as lost_jobs
 from sturdis.data.archive.advice import Advice
 from sturdis.data.archive.after_restores import with_restores
 from sturdis.data.archive.interface import (
@@ -37,10 +38,11 @@ from sturdis.data.archive.status import FOR_A_CLUSTER, is_of_server, status_of
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.archive.stream import damage, inventory
 from sturdis.data.archive.stream.inventory import ArchivedChain, Verified
-from sturdis.data.archive.stream.loss import deletions, quiet
+from sturdis.data.archive.stream.loss import deletions, quiet, unrecorded
 from sturdis.data.archive.stream.loss.accident_index import Index
 from sturdis.data.archive.stream.loss.review import KEPT_QUIET
 from sturdis.data.archive.stream.loss.shrinkage import Shrinkage
+from sturdis.model import replies
 from sturdis.model.facts import Unseen
 from sturdis.text import units
 
@@ -48,6 +50,8 @@ KINDS = {"flushall": "flush", "flushdb": "flush", "del": evictions.IN_STREAM}
 """The kinds of loss that are not named after their command."""
 
 _FLUSHES = {"flushall": "FLUSHALL", "flushdb": "FLUSHDB"}
+
+NOT_COMPARED = "it is unknown whether the server has lost jobs since the backup's last write"
 
 QUIET_MS, SEARCH_SECONDS = 7 * DAY_MS, 10.0
 """How far back, and for how long, a restore searches for deletions that raise no alarm."""
@@ -67,6 +71,8 @@ class StreamBackup:
     ) -> Status:
         """See `Backup.status`."""
         suspected, deleted, compared_ms = None, list[QuietLoss](), clock.now_ms()
+        unrecorded_losses: list[Loss] = []
+        notes: list[str] = []
         if server is None:
             status = status_of(self.store, None, advice=advice)
             advice = status.advice or Advice(str(self.store))
@@ -77,15 +83,22 @@ class StreamBackup:
                 status = status_of(self.store, link, advice=advice)
                 if status.chain and status.chain.server and status.behind is None:
                     suspected = _unseen_restart(status.chain, link)
+                    is_unattended = any(fault.code == "no_archiver" for fault in status.faults)
+                    if is_unattended and suspected is None and use != "routine":
+                        try:
+                            unrecorded_losses += self._compare_jobs(status.chain, link, advice)
+                        except unrecorded.ComparisonError as error:
+                            notes.append(f"{NOT_COMPARED}: {error}")
                 if use == "restore":
                     deleted = self._quiet(status, server, link)
         values = {"chain": status.chain, "behind": status.behind, "losses": status.losses}
+        recorded_losses = evictions.joined(as_loss(loss, advice) for loss in status.losses)
         result = Status(
             summary=[*_summary(status)],
             proof=status.proof,
             faults=status.faults,
-            losses=evictions.joined(as_loss(loss, advice) for loss in status.losses),
-            notes=status.notes,
+            losses=[*recorded_losses, *unrecorded_losses],
+            notes=(*status.notes, *notes),
             advice=advice,
             values=msgspec.to_builtins(values),
             suspected=suspected,
@@ -93,6 +106,42 @@ class StreamBackup:
             stored_until_ms=compared_ms if status.behind == 0 else None,
         )
         return with_restores(result, self.store, server)
+
+    def _compare_jobs(self, chain: ArchivedChain, link: Link, advice: Advice) -> Iterator[Loss]:
+        """Yield the loss of jobs that were deleted after the backup's last write, if any were."""
+        deleted = unrecorded.find_lost_queues(self.store, segments.chains(self.store)[-1], link)
+        calls = client.info(link, "commandstats") if deleted else {}
+        was_flushed = not isinstance(calls, Unseen) and replies.calls(calls, "flushall", "flushdb")
+        expected = lease.expected(self.store)
+        kinds = {}
+        jobs = 0
+        for cause, lost in deleted:
+            kind = "flush" if cause == "obliterate" and was_flushed else cause
+            if not expected.excuses(kind, lost.queue):
+                kinds[lost.queue] = kind
+                jobs += lost.jobs
+        if not kinds:
+            return
+        point = chain.positions[1]
+        queues = tuple(kinds)
+        is_of_all_queues = len(kinds) == len(deleted)
+        names = units.listed([queue.short for queue in queues], evictions.SHOWN_QUEUES)
+        into = (lost_jobs.target_for(advice.target, queues), *advice.options)
+        yield Loss(
+            time_ms=chain.end_ms,
+            point=point,
+            kind=kinds[queues[0]] if len({*kinds.values()}) == 1 else "",
+            queues=queues,
+            jobs=jobs,
+            is_certain=True,
+            is_of_all_queues=is_of_all_queues,
+            description=f"the server has lost {units.counted(jobs, 'job')} of {names} since the "
+            f"backup's last write at {shown_time(chain.end_ms)}. Some of them may have run",
+            advice=lost_jobs.loss_command(
+                advice.store, point, () if is_of_all_queues else queues, into
+            ),
+            is_recorded=False,
+        )
 
     def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
         """Return the last deletions that raise no alarm, and have not been undone."""
@@ -120,6 +169,15 @@ class StreamBackup:
         """See `Backup.last_stored_ms`."""
         chains = [chain for chain in segments.chains(self.store) if chain.snapshots]
         return inventory.describe(self.store, chains[-1]).end_ms if chains else 0
+
+    def find_restart_points(self, since_ms: int) -> list[str]:
+        """See `Backup.find_restart_points`."""
+        chains = [chain for chain in segments.chains(self.store) if chain.snapshots]
+        return [
+            inventory.describe(self.store, before).positions[1]
+            for before, after in pairwise(chains)
+            if after.begun_ms >= since_ms and after.history != before.history
+        ]
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """See `Backup.verify`."""

@@ -26,6 +26,7 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
+from sturdis.access.bullmq.releases import BULL
 from sturdis.access.bullmq.restore import stuck, survey
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import Destination
@@ -36,7 +37,9 @@ from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import storage
+from sturdis.data.archive.exports.ledger.verdicts import OF_ALL_QUEUES
 from sturdis.data.archive.exports.records import QueueState, Record
+from sturdis.data.archive.losses import scheduler_of
 from sturdis.data.archive.stores.store import Store
 from sturdis.data.restore.queues import events, pauses
 from sturdis.data.restore.queues.events import Events
@@ -86,14 +89,18 @@ class SeenJobs:
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
+        self._is_empty = True
 
     def add(self, line: JobLine | SchedulerLine) -> bool:
         """Record a job or scheduler, and return whether it is new."""
+        self._is_empty = False
         query = "INSERT OR IGNORE INTO seen VALUES (?)"
         return bool(self._database.execute(query, (self._key(line),)).rowcount)
 
     def has(self, line: JobLine | SchedulerLine) -> bool:
         """Return whether a job or scheduler is recorded."""
+        if self._is_empty:
+            return False
         query = "SELECT 1 FROM seen WHERE job = ?"
         return self._database.execute(query, (self._key(line),)).fetchone() is not None
 
@@ -216,6 +223,8 @@ class _Comparison:
         self._schedulers: dict[tuple[Queue, str], SchedulerLine] = {}
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """Whether the next job of a scheduler is needed to make it fire again."""
+        self._live_schedulers: set[tuple[Queue, bytes]] = set()
+        """The prefixes of the job IDs of those saved schedulers that the server has."""
         self._left_out: dict[Queue, tuple[str | None, str]] = {}
         """Per queue, the last job omitted from its list, and the id ahead of that job.
 
@@ -298,6 +307,8 @@ class _Comparison:
                 del self._schedulers[name, scheduler]
             for job in layout.next_job_ids(member, due):
                 self._next_jobs[name, to_text(job)] = is_needed
+                if score is not None:
+                    self._live_schedulers.add((name, scheduler_of(job)))
 
     def _line_to_restore(self, offset: int, line: QueuePart) -> QueuePart | None:
         name = queue_of(line)
@@ -312,6 +323,14 @@ class _Comparison:
             has_priorities = name in self._by_priority
             outcome.major = line.major
             pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
+            outcome.is_untraced = line.major == BULL
+            accident = self._part.record.accident
+            if accident and accident.kind in OF_ALL_QUEUES and line.is_paused:
+                # Only after a rollback does the queue have events from before the loss.
+                lost_ms = accident.noticed_ms if accident.kind == "rollback" else 0
+                link = self._masters.link_of(outcome.queue)
+                line = pauses.enforce_lost_pause(link, outcome.queue, line, lost_ms)
+                outcome.files.add(line.file)
             return replace(line, major=outcome.pause_as or line.major)
         return None if self._is_undone(name) else line
 
@@ -375,6 +394,11 @@ class _Comparison:
 
         # None means that it is not the next job of a scheduler.
         is_needed_by_scheduler = self._next_jobs.get((name, job.id))
+        # The application has registered the scheduler again, and the backup has that newer state.
+        is_unstarted = job.state not in ("active", *FINISHED) and "processedOn" not in job.fields
+        is_scheduled = (name, scheduler_of(to_bytes(job.id))) in self._live_schedulers
+        if is_needed_by_scheduler is None and is_unstarted and is_scheduled:
+            return rules.Knowledge("back"), job
         # Its scheduler has moved on, or is not restored.
         if is_needed_by_scheduler is False:
             return rules.Knowledge("removed" if last.kind == "removed" else "ran"), job

@@ -102,9 +102,17 @@ class StreamSource:
             path.unlink(missing_ok=True)
             policy, server = request.options.policy, request.server
             undo_request = stream.UndoRequest(
-                request.store, since, queues, policy, server, only, db, request.eviction
+                request.store,
+                since,
+                queues,
+                policy,
+                server,
+                only,
+                db,
+                request.eviction,
+                request.started_empty,
             )
-            return stream.find(undo_request, path, tell, unarchived_server)
+            return stream.find(undo_request, path, tell, unarchived_server, link)
 
         result, earlier, wanted = None, list[Event](), request.wanted
         if request.eviction:

@@ -150,6 +150,7 @@ class History:
         done: Collection[bytes],
         *,
         went_back: bool,
+        may_have_run: Collection[bytes] = (),
     ) -> bool:
         """Continue from the export after a gap, and return whether the server has lost anything.
 
@@ -159,6 +160,7 @@ class History:
             done: The jobs that are known to have been finished or removed in it.
             went_back: Whether the queue is known to be in an earlier state than before the gap.
                 Otherwise what it lacks may have been finished or removed in the gap.
+            may_have_run: The jobs that the server may have come back with, and run without a trace.
         """
         old_jobs = self.jobs
         old_schedulers = self._schedulers
@@ -176,6 +178,7 @@ class History:
 
         for job in self._without_rescheduled(gone, old_schedulers):
             loss = Loss(job, fate, time_ms, was_locked=True, has_hash=False, is_of_gap=True)
+            loss.may_have_run = job.id in may_have_run
             self._lose(job, loss)
 
         gone_schedulers = [name for name in old_schedulers if name not in self._schedulers]

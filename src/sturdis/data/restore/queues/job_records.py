@@ -50,6 +50,8 @@ class Loss(Struct, gc=False):
     """The id under which it was restored, if that differs from the original."""
     is_of_gap: bool = False
     """Whether it was lost during a gap in the archive, which began at `time_ms`."""
+    may_have_run: bool = False
+    """Whether the server may have come back with it, and a worker may have run it since."""
 
 
 class Scheduler(Struct):

@@ -52,6 +52,7 @@ class LostJobs:
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
         self.outcome = Outcome(queue, major=history.major)
+        self.outcome.is_untraced = any(loss.may_have_run for loss in losses)
         self.outcome.has_lost_counter = bool(history.counter_lost_ms)
         self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
         self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
@@ -82,6 +83,7 @@ class LostJobs:
         known = rules.Knowledge(
             is_added_again=loss.fate == "added again" or is_older,
             was_running=job.state == "active" and loss.was_locked,
+            may_have_run=loss.may_have_run,
             drives_scheduler=job.id in self._next_jobs and not is_older,
         )
         return rules.fate_of(known, self._policy)

@@ -64,6 +64,10 @@ def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> Stu
             "choose a loss"
         )
         return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=do)
+    # The obstacle suggests --replace, which would undo all writes since the backup's last one.
+    if obstacle.code == "target.in_use":
+        why = f"{why}, and no lost jobs were found"
+        do = "to inspect the backup's data, restore it into a directory with --into DIR"
     if has_only_queues:
         what, why = "nothing was restored", "the backup contains no lost jobs"
         do = "note that removing individual or completed jobs does not count as a loss"

@@ -72,6 +72,8 @@ class Request(Struct, frozen=True):
     """Those of the live server, which identify it after a failover."""
     eviction: range | None = None
     """If set, only the evictions in this period are undone. Its times are Unix milliseconds."""
+    started_empty: bool = False
+    """Whether the server is known to have come back from the restart without any data."""
 
 
 class Outcome(Struct):
@@ -92,6 +94,8 @@ class Outcome(Struct):
     """Whether its events were deleted after the export."""
     has_all_events: bool = False
     """Whether its events reach back to the export."""
+    is_untraced: bool = False
+    """Whether no events show which jobs have run since a restart, as in Bull."""
     major: int = 0
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0

@@ -1,13 +1,16 @@
-"""Pauses the queues whose restored jobs may have run, so that somebody can look first."""
+"""Pauses restored queues: those that were paused, and those whose jobs may have run."""
 
 from collections.abc import Sequence
 
-from sturdis.access.bullmq import pausing, queues, releases
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import events, history, pausing, queues, releases
+from sturdis.access.bullmq.export_format import QueueLine
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link
 from sturdis.access.redis.masters import Masters
 from sturdis.data.restore.queues.outcomes import Options, Outcome
-from sturdis.model.bullmq.queues import Pause
+from sturdis.model.bullmq.queues import Pause, Queue
 from sturdis.queues import log
 
 PAUSE_REASON = f"{pausing.BY_RESTORE}a backup; some jobs may have run already"
@@ -56,3 +59,20 @@ def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
                 master = masters.link_of(outcome.queue)
                 with keyspace.selected(master, outcome.queue.db):
                     pausing.pause(master, outcome.queue, outcome.pause_as, note)
+
+
+def enforce_lost_pause(link: Link, queue: Queue, line: QueueLine, lost_ms: int) -> QueueLine:
+    """Return the settings of a queue whose pause was lost, so that a restore pauses it again.
+
+    A restore of a plain export assumes that a running queue was resumed, unless its ID counter is
+    behind. After a loss, the counter may have caught up, or never have fallen.
+    """
+    if not line.is_paused:
+        return line
+    with keyspace.selected(link, queue.db):
+        # An earlier restore has paused it, so somebody has decided to let it run.
+        if history.has_file(link, queue, line.file):
+            return line
+        later = events.read(link, queue, f"{lost_ms}-0", events.last_id(link, queue))
+        was_resumed = any(event.kind == "resumed" for event in later)
+    return line if was_resumed else replace(line, must_pause=True)

@@ -6,6 +6,7 @@ unbroken replication stream after it. An accident is a bulk deletion of jobs.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -15,17 +16,19 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import discovery, events, export_format, queues, releases, restore_file
 from sturdis.access.bullmq.export_format import QueuePart
 from sturdis.access.redis import keyspace
-from sturdis.access.redis.client import Link
+from sturdis.access.redis.client import Link, ask
 from sturdis.access.redis.masters import Masters
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.records import Progress, event_order
 from sturdis.data.archive.layout import Segment
+from sturdis.data.archive.losses import MARKS
 from sturdis.data.archive.stream.loss.deletions import Deletion, Detector, Event
 from sturdis.data.archive.stream.parsing import Unit, Write, units
 from sturdis.data.restore.live import staging_databases
 from sturdis.data.restore.plan import AtOffset
 from sturdis.data.restore.queues.history import History
 from sturdis.data.restore.queues.outcomes import Scope
+from sturdis.data.restore.queues.untraced import Untraced, judge_missing_jobs
 from sturdis.errors import UsageError
 from sturdis.model.bullmq.changes import ended
 from sturdis.model.bullmq.queues import Queue, at_base
@@ -42,6 +45,21 @@ _OF_BULLMQ = ("clean", "drain", "obliterate")
 
 _FILE_UNIT = 1 << 48
 """A reference to an exported line is the number of its file times this, plus its offset."""
+
+
+@dataclass
+class _Crossing:
+    """What is known about a queue on both sides of a gap."""
+
+    progress: Progress
+    """Its counters before the gap."""
+    went_back: bool | None
+    has_marks: bool
+    """Whether a restore has written to it on either side."""
+    is_untraced: bool = False
+    done: Collection[bytes] = ()
+    export_before: int | None = None
+    export_after: int | None = None
 
 
 class Replay:
@@ -65,6 +83,7 @@ class Replay:
         self._unwritable: dict[int | None, set[bytes]] = {}
         """The job ids that each export could not hold, by the export's file number."""
         self._reading: BinaryIO | None = None
+        self._reading_number = 0
         self.histories: dict[Queue, History] = {}
 
     def follow(self, found: Iterable[Segment], start: int, undone: Sequence[Event]) -> None:
@@ -121,49 +140,86 @@ class Replay:
                     history.write(queue_writes)
 
     def cross(
-        self, end: AtOffset, start: AtOffset | Link, time_ms: int, hit: Collection[Queue] = ()
+        self,
+        end: AtOffset,
+        start: AtOffset | Link,
+        period_ms: range,
+        hit: Collection[Queue],
+        *,
+        went_back_whole: bool,
     ) -> bool:
         """Compare the end of a chain with what follows, and return whether anything was lost.
 
         `start` is the start of the next chain, or the live server if there is no later chain. `hit`
-        are queues known to have lost jobs in the gap, as in a drain, which has no event. Only one
-        scratch server runs at a time, since each takes as much memory as the live one.
+        are queues known to have lost jobs in the gap, as in a drain, which has no event.
+        `went_back_whole` says that the server is known to have come back empty or older.
+
+        Only one scratch server runs at a time, since each takes as much memory as the live one.
         """
+        crossings = {}
         with self._scratch(end) as link:
-            before = {}
             for queue in self._queues(link, finds_more=not self._scope.queues):
                 with keyspace.selected(link, queue.db):
-                    before[queue] = live.progress(link, queue)
-        if not before:
+                    progress = live.progress(link, queue)
+                went_back = queue in hit or (went_back_whole and not progress.last_event)
+                crossings[queue] = _Crossing(progress, went_back or None, _has_marks(link, queue))
+                # Loading the chain again would take longer than a needless export.
+                if went_back or went_back_whole:
+                    crossings[queue].export_before = self._load(link, queue)
+        if not crossings:
             return False
         with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
-            went_back = {
-                queue: _went_back(link, queue, progress) for queue, progress in before.items()
-            }
-            went_back |= {queue: True for queue in before if queue in hit}
-            doubtful = [queue for queue in before if went_back[queue] is not False]
-            done = {queue: _done_since(link, queue, before[queue]) for queue in doubtful}
-            existing = set(self._queues(link, finds_more=False))
-            after = {queue: self._export(link, queue) for queue in doubtful if queue in existing}
-        if not doubtful:
-            return False
+            self._read_after_gap(link, crossings)
+
+        doubtful = {queue: each for queue, each in crossings.items() if each.went_back is not False}
+        if unloaded := [queue for queue in doubtful if doubtful[queue].export_before is None]:
+            with self._scratch(end) as link:
+                for queue in unloaded:
+                    doubtful[queue].export_before = self._load(link, queue)
         has_lost = False
-        with self._scratch(end) as link:
-            for queue in doubtful:
-                history = self._load(link, queue)
-                lines = partial(self._lines, after.get(queue))
-                is_older = bool(went_back[queue])
-                has_lost |= history.resume(lines, time_ms, done[queue], went_back=is_older)
-                unwritable = self._unwritable.get(after.get(queue), set())
-                has_lost |= history.keep_unwritable(unwritable, is_loss=is_older)
+        for queue, crossing in doubtful.items():
+            has_lost |= self._resume(self.histories[queue], crossing, period_ms)
         return has_lost
+
+    def _read_after_gap(self, link: Link, crossings: Mapping[Queue, _Crossing]) -> None:
+        existing = set(self._queues(link, finds_more=False))
+        for queue, crossing in crossings.items():
+            crossing.went_back = crossing.went_back or _went_back(link, queue, crossing.progress)
+            if crossing.went_back is False:
+                continue
+            # In this order: a job that runs meanwhile on a live server must show in its events.
+            if queue in existing:
+                crossing.export_after = self._export(link, queue)
+                crossing.is_untraced = _is_untraced(link, queue, crossing.progress)
+                crossing.has_marks |= _has_marks(link, queue)
+            crossing.done = _done_since(link, queue, crossing.progress)
+
+    def _resume(self, history: History, crossing: _Crossing, period_ms: range) -> bool:
+        """Continue a history after a gap, and return whether the queue has lost anything."""
+        lines = partial(self._lines, crossing.export_after)
+        went_back = bool(crossing.went_back)
+        untraced = Untraced()
+        if went_back and crossing.is_untraced:
+            untraced = judge_missing_jobs(
+                (line for _reference, line in self._lines(crossing.export_before)),
+                (line for _reference, line in lines()),
+                period_ms.stop,
+                trust_survivors=not (crossing.has_marks or crossing.progress.last_event),
+            )
+        done = {*crossing.done, *(() if self._undo_removals else untraced.kept)}
+        has_lost = history.resume(
+            lines, period_ms.start, done, went_back=went_back, may_have_run=untraced.may_have_run
+        )
+        unwritable = self._unwritable.get(crossing.export_after, set())
+        return history.keep_unwritable(unwritable, is_loss=went_back) or has_lost
 
     def load(self, reference: int) -> QueuePart:
         """Return an exported line."""
         number, offset = divmod(reference, _FILE_UNIT)
-        if self._reading is None or self._reading.name != str(self._path(number)):
+        if self._reading is None or self._reading_number != number:
             self.close()  # one at a time: there may be thousands of queues
             self._reading = self._path(number).open("rb")
+            self._reading_number = number
         self._reading.seek(offset)
         line = export_format.decode(self._reading.readline(), self._reading.name)
         assert isinstance(line, QueuePart)  # noqa: S101  `restore_file.lines` has yielded it
@@ -210,7 +266,8 @@ class Replay:
             for queue in existing:
                 self._load(link, queue)
 
-    def _load(self, link: Link, queue: Queue) -> History:
+    def _load(self, link: Link, queue: Queue) -> int:
+        """Start a queue's history from a server, and return the number of its export."""
         history = self.histories.setdefault(queue, History(undo_removals=self._undo_removals))
         number = self._export(link, queue)
         history.begin(self._lines(number))
@@ -218,7 +275,7 @@ class Replay:
         # If the restore needs the BullMQ version and it is unknown, the restore reports that.
         with keyspace.selected(link, queue.db), suppress(UsageError):
             history.major = releases.release_of(link, queue) or history.major
-        return history
+        return number
 
     def _export(self, link: Link, queue: Queue) -> int:
         """Export a queue, and return the number of the file."""
@@ -274,6 +331,21 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
     is_emptied = now.last_event and not now.first_event  # as by trimEvents(0)
     is_passed_over = last and not is_emptied and event_order(now.first_event) <= event_order(last)
     return True if is_passed_over or retention.was_deleted(before, now) else None
+
+
+def _is_untraced(link: Link, queue: Queue, before: Progress) -> bool:
+    """Return whether a queue had no events before a gap, or has trimmed some from after it."""
+    if not before.last_event:
+        return True
+    with keyspace.selected(link, queue.db or 0):
+        now = live.progress(link, queue)
+    is_trimmed = now.events_added is not None and not now.is_untrimmed
+    return is_trimmed and event_order(now.first_event) > event_order(before.last_event)
+
+
+def _has_marks(link: Link, queue: Queue) -> bool:
+    with keyspace.selected(link, queue.db or 0):
+        return ask(link, [("EXISTS", queue.key(MARKS))]) == [1]
 
 
 def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:

@@ -7,9 +7,8 @@ after it, stored in segments. A gap lies between two chains.
 """
 
 import re
-from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -18,7 +17,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq.export_file import OTHER_TMPDIR, ExportFile
-from sturdis.access.bullmq.export_format import JobLine, QueuePart, Source, to_bytes, to_text
+from sturdis.access.bullmq.export_format import (
+    JobLine,
+    QueueLine,
+    QueuePart,
+    Source,
+    to_bytes,
+    to_text,
+)
 from sturdis.access.bullmq.restore.conflicts import Conflict, Renames
 from sturdis.access.bullmq.rules import Policy
 from sturdis.access.local import clock
@@ -29,12 +35,13 @@ from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.stores import encryption
 from sturdis.data.archive.stores.opening import open_store
 from sturdis.data.archive.stores.store import Store
-from sturdis.data.archive.stream.loss import review, shrinkage
+from sturdis.data.archive.stream.loss import review, shrinkage, unrecorded
 from sturdis.data.archive.stream.loss.accident_index import Index, scan
 from sturdis.data.archive.stream.loss.deletions import Detector, Event, grouped
 from sturdis.data.restore import plan, points, run
 from sturdis.data.restore.fetching import Tell
 from sturdis.data.restore.plan import AtOffset, AtTime
+from sturdis.data.restore.queues import pauses
 from sturdis.data.restore.queues.accidents import Restart, is_one_accident
 from sturdis.data.restore.queues.lost_jobs import LostJobs
 from sturdis.data.restore.queues.outcomes import Found, OtherAccident, Scope
@@ -62,6 +69,8 @@ class UndoRequest:
     """Limits the recovery to one database; None means all."""
     eviction: range | None = None
     """If set, only the keys that were evicted in this period are restored."""
+    started_empty: bool = False
+    """As in `Request`."""
 
 
 class _Span(Struct, frozen=True):
@@ -130,7 +139,7 @@ class Search:
         """
         for before, span in zip([None, *self._spans], self._spans, strict=False):
             if before:
-                self._cross(before.chain, _start_of(self._store, span.chain))
+                self._cross(before.chain, span.chain)
             if positions is None:
                 events = self._choose(self._events(span), span.chain)
             else:
@@ -149,8 +158,14 @@ class Search:
             self.gaps.append(plan.Gap(self._undone[-1].time_ms, clock.now_ms(), None))
         return [LostJobs(*pair, self._request.policy) for pair in self.replay.histories.items()]
 
-    def write(self, lost: Sequence[LostJobs], path: Path, advice: str = OTHER_TMPDIR) -> None:
-        """Write the jobs to restore to a new file. On failure, `advice` says what to do."""
+    def write(
+        self,
+        lost: Sequence[LostJobs],
+        path: Path,
+        advice: str = OTHER_TMPDIR,
+        target: Link | None = None,
+    ) -> None:
+        """Write the jobs to restore into `target` to a new file. `advice` is for a failure."""
         earlier = (
             Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
             for queue, history in self.replay.histories.items()
@@ -165,6 +180,13 @@ class Search:
             results = self._results_of_children(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):
                 lines = (results.add_to(line) for line in jobs.lines(self.replay.load, name))
+                if target and (first := self._first()):
+                    lines = (
+                        pauses.enforce_lost_pause(target, jobs.queue, line, first.time_ms)
+                        if isinstance(line, QueueLine)
+                        else line
+                        for line in lines
+                    )
                 file.write(_relinked(line, renames) for line in lines)
             file.finish()
 
@@ -204,25 +226,39 @@ class Search:
             gaps=self.gaps,
         )
 
-    def _cross(self, before: Chain, start: AtOffset | Link) -> bool:
+    def _cross(self, before: Chain, after: Chain | Link) -> bool:
         """Return whether the server lost anything in the gap after a chain."""
         if self._request.eviction or (self._request.only and self._first()):
             return False
         restart = Restart.after(self._store, before)
         end = AtOffset(restart.offset, restart.history)
-        if not self.replay.cross(end, start, restart.time_ms, self._hit_in_gaps[before.name]):
+        start: AtOffset | Link
+        went_back_whole = self._request.started_empty
+        hit: set[Queue] = set()
+        if isinstance(after, Chain):
+            start = _start_of(self._store, after)
+            until_ms = after.snapshots[0].time_ms
+            for loss in self._certain_restarts:
+                if loss.chain == before.name:
+                    hit.update(lost.queue for lost in loss.queues)
+                    went_back_whole |= bool(loss.came_back)
+        else:
+            start = after
+            until_ms = clock.now_ms()
+            with suppress(unrecorded.ComparisonError):  # the replay reports what is unreadable
+                deleted = unrecorded.find_lost_queues(self._store, before, after)
+                hit.update(lost.queue for _cause, lost in deleted)
+        period_ms = range(restart.time_ms, until_ms)
+        if not self.replay.cross(end, start, period_ms, hit, went_back_whole=went_back_whole):
             return False
         self._undone.append(restart)
         return True
 
     @cached_property
-    def _hit_in_gaps(self) -> dict[str, set[Queue]]:
-        """The queues that certainly lost jobs in the restart after each chain, by chain name."""
-        hit: dict[str, set[Queue]] = defaultdict(set)
-        for loss in shrinkage.reviewed(self._store).losses if self._spans[1:] else ():
-            if loss.cause == "restart" and not loss.unknown:
-                hit[loss.chain].update(lost.queue for lost in loss.queues)
-        return hit
+    def _certain_restarts(self) -> list[losses.Loss]:
+        """The open losses that certainly happened in a gap."""
+        open_losses = shrinkage.reviewed(self._store).losses
+        return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
 
     def _events(self, span: _Span) -> Iterator[Event]:
         read = span.read(self._store, self._tell, "searching the archive")
@@ -253,12 +289,18 @@ class Search:
         return next((event for event in self._undone if event.kind != "remove"), None)
 
 
-def find(request: UndoRequest, path: Path, tell: Tell, live: Link | None = None) -> Found:
+def find(
+    request: UndoRequest,
+    path: Path,
+    tell: Tell,
+    live: Link | None = None,
+    target: Link | None = None,
+) -> Found:
     """Write the jobs deleted after a point to a new export file. Raises as `Search` does."""
     with temporary_folder("undo") as folder:
         search = Search(request, folder, tell)
         lost = search.follow(live)
-        search.write(lost, path)
+        search.write(lost, path, target=target)
     return search.found(lost)
 
 

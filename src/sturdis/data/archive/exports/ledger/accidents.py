@@ -88,7 +88,7 @@ def until_export(
     names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
 
     def compare(unchanged: Collection[Queue]) -> Findings:
-        with _opened(base, later.only_db) as table:
+        with _opened(base, later.only_db, later.counters.run_ids) as table:
             for name in unchanged:
                 table.entry(name).is_unchanged = True
             if table.changed:
@@ -101,7 +101,7 @@ def until_export(
                 _catch_up(table, changed[name], server, later.queues.get(name))
             lost_again.adopt(store, table, later.queues)
             evidence.see_export(table, lines if changed else (), changed)
-            return conclude(table, later, server, into, followed)
+            return conclude(store, table, later, server, into=into, followed=followed)
 
     # An evicted key can stop a parent or a scheduler without changing any event or count.
     if later.counters.evictions_since(base.counters):
@@ -121,7 +121,7 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
     def compare(base: Record) -> Findings:
-        with _opened(base, only_db) as table:
+        with _opened(base, only_db, live.run_ids(server.masters)) as table:
             table.load(storage.lines(store, table.base))
             is_running, coverage = _await_archiver(store, table, server)
             states, coverage = _see_now(store, table, server, coverage)
@@ -130,7 +130,8 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
             later = LaterState(
                 now_ms, now_ms, states, live.counters(server.masters), newest.time_ms
             )
-            return replace(conclude(table, later, server, into, followed), coverage=coverage)
+            findings = conclude(store, table, later, server, into=into, followed=followed)
+            return replace(findings, coverage=coverage)
 
     return since_intact_export(store, newest, compare)
 
@@ -241,9 +242,11 @@ def _await_journal(
 
 
 @contextmanager
-def _opened(base: Record, only_db: int | None) -> Iterator[JobTable]:
+def _opened(base: Record, only_db: int | None, run_ids: tuple[str, ...]) -> Iterator[JobTable]:
     with spill(job_table.SCHEMA) as database:
-        yield JobTable(database, base, only_db)
+        table = JobTable(database, base, only_db)
+        table.has_restarted = bool(base.run_ids and run_ids) and base.run_ids != run_ids
+        yield table
 
 
 def is_unchanged(state: QueueState, later: LaterState) -> bool:

@@ -21,6 +21,7 @@ from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobT
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
 from sturdis.data.archive.exports.records import Progress
+from sturdis.data.archive.rollbacks import identify_job
 from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
 from sturdis.text.logs import Logger
 
@@ -120,12 +121,11 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
     causes = _Causes(finished_gone=entry.passed)
     harmless_deletions = _deletions_of_emptied_queue(table, entry, server)
     for row in _absent(table, entry):
-        job = _saved_job(table, entry, row)
         if row.state in FINISHED:
             causes.finished_gone += 1
-            if job:
-                _add_finished(causes, row, job, entry)
+            _add_finished(causes, table, row, entry)
             continue
+        job = table.job(entry, row.serial)
 
         cause, may_have_run = _cause_of_unfinished(row, job, entry, server.now_ms)
         group = causes.groups[cause]
@@ -180,14 +180,13 @@ def _absent(table: JobTable, entry: QueueEntry) -> Iterator[_Row]:
     return map(_Row._make, table.select(entry, ", ".join(_Row._fields), condition))
 
 
-def _saved_job(table: JobTable, entry: QueueEntry, row: _Row) -> JobLine | None:
-    # A job that completed after the export is never restored.
-    if row.state == "completed" and row.step:
-        return None
-    return table.job(entry, row.serial)
-
-
-def _add_finished(causes: _Causes, row: _Row, job: JobLine, entry: QueueEntry) -> None:
+def _add_finished(causes: _Causes, table: JobTable, row: _Row, entry: QueueEntry) -> None:
+    job = None
+    if row.step:
+        # A job that completed after the export is never restored.
+        job = None if row.state == "completed" else table.job(entry, row.serial)
+        if job is None:
+            return
     cause = _cause_of_finished(row, job, entry)
     if cause is None:
         return
@@ -198,14 +197,14 @@ def _add_finished(causes: _Causes, row: _Row, job: JobLine, entry: QueueEntry) -
         group.offered += 1
 
 
-def _cause_of_finished(row: _Row, job: JobLine, entry: QueueEntry) -> Cause | None:
+def _cause_of_finished(row: _Row, job: JobLine | None, entry: QueueEntry) -> Cause | None:
     """Return why a finished job is gone; None if the queue's retention removed it."""
     if row.is_removed:
         return "removed"
     if row.presence == "unplaced":
         return "unplaced"
     # It failed after the export, and BullMQ deleted it right then.
-    if row.step and _is_removed_on_fail(job):
+    if job and _is_removed_on_fail(job):
         return None
     if deletion := verdicts.accident_after(row.step, entry.gaps):
         return deletion.cause
@@ -235,6 +234,13 @@ def _cause_of_unfinished(
         is_removed=row.is_removed,
     )
     cause, may_have_run = verdicts.judge(absence, entry.gaps)
+    if job and entry.cutoff and cause in ("reset", "rollback") and not (row.scheduler or row.mark):
+        side = entry.cutoff.locate(*identify_job(job))
+        # The server came back with it, so the application has run or removed it since.
+        if side == "kept":
+            return "removed", False
+        if side == "unknown" and absence.is_due and not entry.is_paused:
+            return cause, True
     if row.presence == "traceless":
         return "traceless", may_have_run
     # Somebody has already decided that it was lost, and restored it.
@@ -264,7 +270,14 @@ def _add_unfinished(
         return
 
     group.doubts[row.serial] = "may_have_run" if may_have_run else ""
-    if not _counts_as_lost(row, entry, cause):
+    # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
+    may_be_rolled_back = (
+        cause == "unseen"
+        and entry.cutoff is not None
+        and not row.scheduler
+        and entry.cutoff.locate(*identify_job(job)) != "kept"
+    )
+    if not (may_be_rolled_back or _counts_as_lost(row, entry, cause)):
         return
     group.lost += 1
     if job.state == "delayed":

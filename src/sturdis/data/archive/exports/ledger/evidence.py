@@ -147,9 +147,12 @@ def _is_untouched_since_restore(entry: QueueEntry) -> bool:
 
 
 def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
-    """Return whether the server has a job of the export that was not restored."""
-    condition = "presence != '' AND is_exported AND mark = '' LIMIT 1"
-    return bool(table.select(entry, "1", condition).fetchone())
+    """Return whether the server has a job from before the first gap that was not restored."""
+    # Only a restart's gap is exact. Bull's deletions are noticed after later jobs have been read.
+    step = entry.first_gap_step if table.has_restarted else 0
+    is_older = "(is_exported OR (step BETWEEN 1 AND ? AND timestamp IS NOT NULL))"
+    condition = f"presence != '' AND {is_older} AND mark = '' LIMIT 1"
+    return bool(table.select(entry, "1", condition, step).fetchone())
 
 
 def see_export(
@@ -271,6 +274,7 @@ def see_marks(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> N
     """Read the restore marks: which jobs were restored, or skipped for a newer duplicate."""
     if not count(ask(link, [("HLEN", queue.key(MARKS))])[0]):
         return
+    entry.has_marks = True
     fields = history.marks_of_file(link, queue, table.file)
     marks = dict.fromkeys(Marks().read(fields.items()), "restored")
     for name, value in fields.items():

@@ -9,7 +9,7 @@ The table is on disk, so that memory does not grow with the queues.
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import asdict, replace
 
@@ -26,7 +26,8 @@ from sturdis.access.bullmq.export_format import (
 )
 from sturdis.access.bullmq.restore_file import queue_of
 from sturdis.data.archive.exports.journal.segments import Block, Child, Segment
-from sturdis.data.archive.exports.ledger import unread
+from sturdis.data.archive.exports.ledger import identity, unread
+from sturdis.data.archive.exports.ledger.identity import IdOwner
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import Gap
 from sturdis.data.archive.exports.records import Record
@@ -54,7 +55,7 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 
 - `step`: a counter that orders changes and gaps.
 - `is_early`: the job existed before the server or the later export was read.
-- `is_displaced`: another job has taken its id.
+- `is_displaced`: another job has taken its id; see `identity.CERTAINLY`.
 - `mark`: what a restore did with it, "restored" or "replaced".
 - `is_stray`: it has events but was neither exported nor added, so a restore may have written it.
 - `place`: as in `Change`.
@@ -82,17 +83,6 @@ class NotUnchangedError(Exception):
     """A queue that seemed unchanged has journal events, which a rollback may have undone."""
 
 
-class _IdOwner(NamedTuple):
-    """The job that currently owns an id, as `_CURRENT` selects it."""
-
-    serial: int
-    timestamp: bytes | None
-    event: str
-    step: int
-    is_exported: bool
-    state: str
-
-
 class JobTable:
     """The jobs of an export, updated by replaying the journal.
 
@@ -113,6 +103,8 @@ class JobTable:
         self.file = f"{base.time_ms:x}"
         """The file id that a restore writes into its marks for jobs from this table."""
         self.step = 0
+        self.has_restarted = False
+        """Whether another server process answers than at the export. Set it before a replay."""
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._covers(state.name)):
             entry = self.entry(state.name)
@@ -288,11 +280,12 @@ class JobTable:
             if order(change.event) <= order(owner.event):
                 return
             is_restored = owner.state == "completed" and self._may_be_restored(entry, change)
-            if not is_restored and not _is_new_job(entry, change, owner):
+            if not is_restored and not self._is_new_job(entry, change, owner):
                 self._move(entry, owner.serial, change, owner.timestamp)
                 return
             # Another job has the id now. The former owner keeps its row, since it may be lost.
-            self._run("UPDATE jobs SET is_displaced = 1 WHERE serial = ?", (owner.serial,))
+            certainty = identity.CERTAINLY if change.fields else identity.PRESUMABLY
+            self.update(entry, "is_displaced = ?", "serial = ?", certainty, owner.serial)
             self._supersede(entry, "serial = ? AND scheduler IS NOT NULL", owner.serial)
 
         if self._may_be_restored(entry, change):
@@ -304,14 +297,24 @@ class JobTable:
         elif change.added or change.state not in ENDS:
             self._insert(entry, change, is_early=is_early)
 
-    def _owner(self, entry: QueueEntry, change: Change) -> _IdOwner | None:
+    def _is_new_job(self, entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
+        if identity.is_new_job(entry, change, owner):
+            return True
+        # Bull's counter may have fallen in a restart, and caught up before anybody read it.
+        is_after_gap = any(gap.step > owner.step for gap in entry.gaps)
+        if not (self.has_restarted and entry.is_bull and is_after_gap):
+            return False
+        job = self.job(entry, owner.serial)
+        return job is not None and identity.contradicts(change, job)
+
+    def _owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
         """Return the known job that has the id of a change."""
         job = to_bytes(change.id)
         row = self._run(_CURRENT, (entry.number, job)).fetchone()
         # A restore emits no `added` event, and may have used the old id or a new one.
         if not change.added:
             row = self._reclaimed(entry, job, change) or row or self._restored_under(entry, job)
-        return None if row is None else _IdOwner._make(row)
+        return None if row is None else IdOwner._make(row)
 
     def _may_be_restored(self, entry: QueueEntry, change: Change) -> bool:
         """Return whether a change to an unknown job can only come from a restore."""
@@ -580,17 +583,3 @@ class JobTable:
 
 def _has_passed(change: Change) -> bool:
     return change.state == "completed" and bool(change.added) and change.id.isdecimal()
-
-
-def _is_new_job(entry: QueueEntry, change: Change, owner: _IdOwner) -> bool:
-    """Return whether a change belongs to a new job that reuses the id of `owner`."""
-    if not change.added:
-        return False
-    if change.fields and owner.timestamp:
-        return to_bytes(change.fields["timestamp"]) != owner.timestamp
-    if entry.is_bull:  # Bull also publishes promoted and retried jobs as added
-        return any(gap.took_jobs and gap.step > owner.step for gap in entry.gaps)
-    last = owner.event
-    if owner.is_exported and entry.exported:  # it may have been added while the export ran
-        last = max(last, entry.exported.progress.last_event, key=order)
-    return order(change.added) > order(last)

@@ -75,7 +75,11 @@ def _row_of(table: JobTable, entry: QueueEntry, job: JobLine) -> tuple[int, byte
 
 
 def _is_known(table: JobTable, entry: QueueEntry, line: QueuePart) -> bool:
-    return isinstance(line, JobLine) and _row_of(table, entry, line) is not None
+    """Return whether the journal shows that a job was restored after the export."""
+    row = _row_of(table, entry, line) if isinstance(line, JobLine) else None
+    # An exported job is from a restore that left out the others, since the loss is still open.
+    condition = "serial = ? AND NOT is_exported"
+    return row is not None and table.select(entry, "1", condition, row[0]).fetchone() is not None
 
 
 def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueuePart]) -> None:

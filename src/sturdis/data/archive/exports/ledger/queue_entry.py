@@ -8,8 +8,11 @@ from sturdis.access.bullmq.releases import BULL
 from sturdis.data.archive.exports.journal.segments import Block
 from sturdis.data.archive.exports.ledger.verdicts import PACED_READS, Gap, pace
 from sturdis.data.archive.exports.records import QueueState
+from sturdis.data.archive.rollbacks import Cutoff
 from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import Queue
+
+SAMPLE_MS = 30_000
 
 
 @dataclass
@@ -54,6 +57,17 @@ class QueueEntry:
     """The jobs that ended in each of the last reads that saw a worker."""
     pace: int = 0
     """How many jobs can have ended by the next read. Those that were just added always can."""
+    has_marks: bool = False
+    """Whether any restore has written to it."""
+    cutoff: Cutoff | None = None
+    """For Bull after a restart, which jobs the server can have come back with."""
+    sampled_events: list[str] = field(default_factory=list)
+    """IDs of events before the first gap, `SAMPLE_MS` apart. They identify an older snapshot."""
+
+    @property
+    def first_gap_step(self) -> int:
+        """The step of the first gap; 0 if there is none."""
+        return self.gaps[0].step if self.gaps else 0
 
     @property
     def is_bull(self) -> bool:
@@ -107,6 +121,7 @@ class QueueEntry:
         if not block.changes:
             return
         self.read_ms = max(self.read_ms, block.time_ms)
+        self._sample_event(block.changes[0].added or block.changes[0].event)
         states = [change.state for change in block.changes]
         ends = states.count("completed") + states.count("failed")
         self.ends += ends
@@ -117,3 +132,10 @@ class QueueEntry:
         if block.is_of_bull:
             ids = (int(change.id) for change in block.changes if change.id.isdecimal())
             self.newest_id = max((0 if block.gap == "reset" else self.newest_id, *ids))
+
+    def _sample_event(self, event: str) -> None:
+        if self.gaps or self.is_bull:
+            return
+        last_ms = order(self.sampled_events[-1])[0] if self.sampled_events else 0
+        if order(event) >= (last_ms + SAMPLE_MS,):
+            self.sampled_events.append(event)

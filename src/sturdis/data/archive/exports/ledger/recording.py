@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from sturdis.access.bullmq import export_format
 from sturdis.access.bullmq.export_format import LISTED, End, Header, QueuePart, Source
 from sturdis.data.archive.exports import live, storage
-from sturdis.data.archive.exports.ledger import classify, evidence, partial, verdicts
+from sturdis.data.archive.exports.ledger import classify, evidence, partial, restarts, verdicts
 from sturdis.data.archive.exports.ledger.classify import MissingJobs, ServerEvidence
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.lag import Coverage
@@ -86,7 +86,13 @@ class LaterState(Struct, frozen=True):
 
 
 def conclude(
-    table: JobTable, later: LaterState, server: Paired, into: Store, followed: Collection[Queue]
+    store: Store,
+    table: JobTable,
+    later: LaterState,
+    server: Paired,
+    *,
+    into: Store,
+    followed: Collection[Queue],
 ) -> Findings:
     """Group a table's missing jobs into accidents, and store each in `into`.
 
@@ -106,6 +112,8 @@ def conclude(
         evidence.note_counters(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
+    if table.has_restarted:
+        restarts.judge_bull_queues(table, later.queues.values(), later.counters, server)
     by_queue = _server_evidence(table, later, followed)
     for entry in table.changed.values():
         table.keep_schedulers_going(entry)
@@ -130,7 +138,8 @@ def conclude(
         record = _store(table, by_kind[kind], later, into, accident, time_ms=time_ms)
         accidents.append(record)
         if loss := _loss(record, by_kind[kind]):
-            losses.append(replace(loss, file=table.file, came_back=_came_back(table, kind)))
+            came_back = _came_back(store, table, later, server, kind)
+            losses.append(replace(loss, file=table.file, came_back=came_back))
     logger.debug("compared with the last export: queues=%d losses=%d", len(by_queue), len(losses))
 
     adopted = []
@@ -150,13 +159,15 @@ def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerE
     }
 
 
-def _came_back(table: JobTable, kind: Kind) -> CameBack:
+def _came_back(
+    store: Store, table: JobTable, later: LaterState, server: Paired, kind: Kind
+) -> CameBack:
     """Return what the server had after this kind of accident, if it was a restart or failover."""
     if kind == "restart":
         return "empty"
-    # Another server with the same queues looks like a rollback too, but has none of their jobs.
-    has_old_jobs = any(evidence.has_survivor(table, entry) for entry in table.changed.values())
-    return "older" if kind == "rollback" and has_old_jobs else ""
+    if kind == "rollback" and restarts.has_own_data(store, table, later.queues.values(), server):
+        return "older"
+    return ""
 
 
 def _missing_by_kind(
@@ -168,8 +179,11 @@ def _missing_by_kind(
         for kind, group in classify.missing_jobs(table, entry, by_queue[name]).items():
             by_kind[kind][name] = group
     for name, entry in table.entries.items():  # queues without jobs lose their settings
-        if entry.was_reset and by_queue[name].reset in by_kind:
-            by_kind[by_queue[name].reset].setdefault(name, MissingJobs())
+        if not any(gap.took_jobs for gap in entry.gaps):
+            continue
+        kind = by_queue[name].reset if entry.was_reset else "rollback"
+        if kind in by_kind or kind == "restart":
+            by_kind[kind].setdefault(name, MissingJobs())
     return by_kind
 
 
@@ -211,7 +225,7 @@ def _server_evidence(
     """Return what the server as a whole shows about the missing jobs of each queue."""
     before = table.base.counters
     after = later.counters
-    has_restarted = bool(before.run_ids and after.run_ids) and before.run_ids != after.run_ids
+    has_restarted = table.has_restarted
     flushes = after.flushes_since(before)
     removals = after.removals_since(before)
     ends = sum(entry.ends for entry in table.entries.values())  # each takes one LREM
@@ -223,8 +237,13 @@ def _server_evidence(
     for name, entry in table.entries.items():
         state = later.queues.get(name) or entry.exported
         databases[name.db, state.master if state else ""].append(entry)
+    rolled_back = {
+        master
+        for (_db, master), entries in databases.items()
+        if has_restarted and any(_went_back(table, entry) for entry in entries)
+    }
     by_queue = {}
-    for entries in databases.values():
+    for (_db, master), entries in databases.items():
         if flushes or has_restarted:
             evidence.note_wipe(table, entries, followed)
         with_jobs = [entry for entry in entries if entry.exported and entry.exported.jobs]
@@ -233,7 +252,7 @@ def _server_evidence(
             has_restarted=has_restarted, flushes=flushes, took_database=took_database
         )
         # The queues that are newer than the data which the server came back with are gone.
-        if has_restarted and any(_went_back(table, entry) for entry in entries):
+        if master in rolled_back:
             reset = "rollback"
         for entry in entries:
             now = later.queues.get(entry.name)

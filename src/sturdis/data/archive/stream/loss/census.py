@@ -7,10 +7,12 @@ A gap is a time in which nothing was archived, as during a restart of the server
 """
 
 import sqlite3
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
-from sturdis.data.archive import losses
+from sturdis.data.archive import losses, rollbacks
 from sturdis.data.archive.losses import MARKS, Comparison, EventId, Events, LostQueue
 from sturdis.data.archive.stream.loss.snapshot_keys import HASHES, Key
 from sturdis.data.archive.stream.parsing import DELETES, Write
@@ -43,6 +45,12 @@ _LONGEST_NUMBER = 18
 
 COMPLETED, FAILED = 1, 2
 
+MAX_PENDING = 20_000
+
+EVENTS_PER_SAMPLE = 500
+MAX_SAMPLES = 2_000
+"""A stream keeps 10,000 events by default, so a snapshot of it has several of the samples."""
+
 
 class Job(NamedTuple):
     """A job's identity, and the facts that show whether it may have run."""
@@ -54,6 +62,11 @@ class Job(NamedTuple):
     """Whether the application chose its id."""
     is_finished: int
     """`COMPLETED` or `FAILED`; 0 if it is neither."""
+
+    @property
+    def number(self) -> int:
+        """Its ID if the counter generated that; 0 for a custom ID."""
+        return int(self.id) if self.id.isdigit() and not self.is_named else 0
 
 
 def _number(text: bytes | None) -> int:
@@ -81,14 +94,49 @@ class Census:
     def __init__(self) -> None:
         self._database = sqlite3.connect("")
         self._database.executescript(_SCHEMA)
-        self._run = self._database.execute
+        self._pending_jobs: dict[tuple[int, bytes], tuple[int, ...] | None] = {}
+        """Rows that are not written yet; None deletes one. Most jobs are gone before they are."""
+        self._pending_parts: dict[tuple[int, bytes], bytes] = {}
         self._owners: dict[int, Owners] = {}
+        self._event_counts: Counter[tuple[int, bytes]] = Counter()
+        self._sampled_events: dict[tuple[int, bytes], deque[bytes]] = defaultdict(
+            lambda: deque(maxlen=MAX_SAMPLES)
+        )
+        """Some of the event IDs that each stream has had. They identify an older snapshot."""
         self.staging: set[int] = set()
         """The staging databases of `restore --replace`."""
 
     def close(self) -> None:
         """Remove the temporary database."""
         self._database.close()
+
+    def _run(self, query: str, values: Sequence[object] = ()) -> sqlite3.Cursor:
+        if self._pending_jobs or self._pending_parts:
+            self._write_pending()
+        return self._database.execute(query, values)
+
+    def _write_pending(self) -> None:
+        run_many = self._database.executemany
+        jobs = self._pending_jobs.items()
+        deleted = (place for place, row in jobs if row is None)
+        run_many("DELETE FROM jobs WHERE db = ? AND key = ?", deleted)
+        added = ((*place, *row) for place, row in jobs if row)
+        run_many("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", added)
+        parts = ((*place, value) for place, value in self._pending_parts.items())
+        run_many("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, NULL)", parts)
+        self._pending_jobs = {}
+        self._pending_parts = {}
+
+    def _set_job(self, db: int, key: bytes, row: tuple[int, ...] | None) -> None:
+        self._pending_jobs[db, key] = row
+        if len(self._pending_jobs) >= MAX_PENDING:
+            self._write_pending()
+
+    def _set_state(self, db: int, key: bytes, is_finished: int) -> None:
+        if (db, key) not in self._pending_jobs:
+            self._database.execute(_SET_STATE, (is_finished, db, key))
+        elif row := self._pending_jobs[db, key]:
+            self._pending_jobs[db, key] = (*row[:-1], is_finished)
 
     def load(self, db: int, name: bytes, key: Key) -> None:
         """Add a key of a snapshot."""
@@ -100,6 +148,9 @@ class Census:
             self._set_part(db, name, key.string())
         elif key.kind in layouts.STREAMS and name.endswith(b":events"):
             self._set_part(db, name, b"%d-%d" % key.stream_state()[0], key.as_file())
+            oldest = (entry for entry, _fields in islice(key.entries(()), 1))
+            ends = (*oldest, key.stream_state()[0])
+            self._sampled_events[db, name].extend(b"%d-%d" % entry for entry in ends)
 
     def apply(self, write: Write) -> None:
         """Apply a replicated command to the queues and jobs."""
@@ -110,11 +161,11 @@ class Census:
         elif name in (b"HSET", b"HMSET"):
             self._set_fields(db, key, hash_fields(name, words))
         elif name == b"XADD" and key.endswith(b":events"):
-            self._set_part(db, key, _entry_id(words))
+            self._add_event(db, key, _entry_id(words))
         elif name in DELETES:
             self._delete(db, words[1:])
         elif name == b"HDEL" and not {b"returnvalue", b"finishedOn"}.isdisjoint(words[2:]):
-            self._run(_SET_STATE, (False, db, key))  # it is retried
+            self._set_state(db, key, 0)  # it is retried
         elif name in (b"INCR", b"INCRBY", b"SET") and key.endswith(b":id"):
             before = 0 if name == b"SET" else _number(self._part(db, key))
             self._set_part(db, key, b"%d" % (before + (_number(words[2]) if words[2:] else 1)))
@@ -124,6 +175,12 @@ class Census:
             self._flush(db if name == b"FLUSHDB" else None)
         elif name == b"SWAPDB":
             self._swap(int(words[1]), int(words[2]))
+
+    def _add_event(self, db: int, key: bytes, event: bytes) -> None:
+        self._set_part(db, key, event)
+        if self._event_counts[db, key] % EVENTS_PER_SAMPLE == 0:
+            self._sampled_events[db, key].append(event)
+        self._event_counts[db, key] += 1
 
     def _mark(self, db: int, key: bytes, value: bytes) -> None:
         if key == _STAGING or value.startswith(b"%d " % db):
@@ -137,10 +194,10 @@ class Census:
             is_finished = FAILED
         if (timestamp := timestamp_of(fields)) is not None:
             due_ms = timestamp + _number(fields.get(b"delay"))
-            row = (db, key, timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
-            self._run("INSERT OR REPLACE INTO jobs VALUES (?, ?, ?, ?, ?, ?)", row)
+            row = (timestamp, due_ms, b'"jobId"' in fields[b"opts"], is_finished)
+            self._set_job(db, key, row)
         elif is_finished:
-            self._run(_SET_STATE, (is_finished, db, key))
+            self._set_state(db, key, is_finished)
         elif key.endswith(b":meta"):
             self._set_part(db, key, b"")
         elif key.endswith(MARKS):
@@ -148,13 +205,18 @@ class Census:
             self._database.executemany("INSERT INTO marks VALUES (?, ?, ?, ?)", rows)
 
     def _set_part(self, db: int, key: bytes, value: bytes, stream: bytes | None = None) -> None:
-        self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?)", (db, key, value, stream))
+        if stream is None and len(self._pending_parts) < MAX_PENDING:
+            self._pending_parts[db, key] = value
+        else:
+            self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?)", (db, key, value, stream))
 
     def _delete(self, db: int, keys: Sequence[bytes]) -> None:
         for key in keys:
-            self._run("DELETE FROM jobs WHERE db = ? AND key = ?", (db, key))
+            self._set_job(db, key, None)
             if key.endswith(_PARTS):
                 self._run("DELETE FROM parts WHERE db = ? AND key = ?", (db, key))
+                self._sampled_events.pop((db, key), None)
+                del self._event_counts[db, key]
 
     def _flush(self, db: int | None) -> None:
         self.staging = set() if db is None else self.staging - {db}
@@ -167,6 +229,8 @@ class Census:
                 self._run(f"UPDATE {table} SET db = ? WHERE db = ?", (new, old))  # noqa: S608
 
     def _part(self, db: int, key: bytes) -> bytes | None:
+        if (db, key) in self._pending_parts:
+            return self._pending_parts[db, key]
         row = self._run("SELECT value FROM parts WHERE db = ? AND key = ?", (db, key)).fetchone()
         return row[0] if row else None
 
@@ -249,6 +313,25 @@ class Census:
             return Events(has_entry=last == since)
         return losses.events_since(since, stream.entries(since), is_untrimmed=is_untrimmed)
 
+    def has_older_events(self, before: "Census") -> bool:
+        """Return whether a stream of this snapshot is an earlier state of one in `before`."""
+        for db, key, content in self._run(
+            "SELECT db, key, stream FROM parts WHERE stream NOT NULL"
+        ):
+            ids = (b"%d-%d" % entry for entry, _fields in Key.of_file(content).entries(()))
+            if before.is_earlier_stream(db, key, ids):
+                return True
+        return False
+
+    def is_earlier_stream(self, db: int, key: bytes, event_ids: Iterable[bytes]) -> bool:
+        """Return whether some events include an earlier one of a stream, but not its last."""
+        samples = self._sampled_events.get((db, key))
+        last = self._part(db, key)
+        if not (samples and last):
+            return False
+        ids = set(event_ids)
+        return last not in ids and not ids.isdisjoint(samples)
+
     def credit(self, lost: LostQueue) -> None:
         """Remove from `lost` the jobs that are present here, or marked as restored."""
         queue = lost.queue
@@ -296,6 +379,32 @@ def compare(queue: Queue, before: Census, after: Census, time_ms: int) -> Compar
     return comparison
 
 
+def locate_missing_jobs(
+    queue: Queue, before: Census, after: Census, comparison: Comparison, time_ms: int
+) -> None:
+    """Add to the comparison of a queue without events what its IDs show about a restart."""
+
+    def pair_jobs() -> Iterator[tuple[Job, rollbacks.Presence]]:
+        for job in before.jobs(queue):
+            if losses.scheduler_of(job.id):
+                continue
+            now = after.job(queue, job.id)
+            if now is None:
+                yield job, "missing"
+            else:
+                yield job, "present" if now.timestamp == job.timestamp else "id_reused"
+
+    jobs = (rollbacks.EarlierJob(job.number, job.timestamp, fate) for job, fate in pair_jobs())
+    cutoff = rollbacks.find_cutoff(jobs, after.counter(queue))
+    has_marks = before.has_marks(queue) or after.has_marks(queue)
+    comparison.cutoff = cutoff.ignore_survivors() if has_marks else cutoff
+    for job, presence in pair_jobs():
+        is_missing = presence != "present" and not job.is_finished
+        if is_missing and cutoff.locate(job.number, job.timestamp) != "kept":
+            comparison.lacks_newer_job = True
+            comparison.lacks_future_job |= job.due_ms > max(time_ms, job.timestamp)
+
+
 def _drained(queue: Queue, before: Census, after: Census, events: Events) -> Iterator[Job]:
     """Yield the unfinished jobs that vanished in a gap with no event that ends or removes them."""
     # The event of `clean` names no jobs, so it can explain any of them.
@@ -330,6 +439,9 @@ def lost_jobs(
 
     def is_lost(job: Job) -> bool:
         if job.id in ran or job.is_finished:
+            return False
+        cutoff = seen.cutoff if seen and not losses.scheduler_of(job.id) else None
+        if cutoff and cutoff.locate(job.number, job.timestamp) == "kept":
             return False
         now = after.job(queue, job.id) if after else None
         return now is None or now.timestamp != job.timestamp

@@ -341,8 +341,17 @@ class _Reader:
         queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
         comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
         is_same_history = loss.position.startswith(self._chain.history)
+        for queue, comparison in comparisons.items():
+            if comparison.events is None and comparison.gone and not is_same_history:
+                census.locate_missing_jobs(queue, before, after, comparison, time_ms)
         verdicts = losses.judge(comparisons, is_same_history=is_same_history)
-        loss.came_back = losses.came_back(comparisons.values(), is_same_history=is_same_history)
+        has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
+        loss.came_back = losses.came_back(
+            comparisons.values(), is_same_history=is_same_history, has_older_events=has_older_events
+        )
+        # All queues are saved together, so those without evidence of their own went back too.
+        if loss.came_back == "older":
+            verdicts |= {queue: "lost" for queue in queues if comparisons[queue].lacks_newer_job}
         for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
             matching = (queue for queue in queues if verdicts[queue] == verdict)
             lost = (

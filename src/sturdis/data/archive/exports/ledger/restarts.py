@@ -1,0 +1,137 @@
+"""Works out what a restart or a failover did to the queues in a job table."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice
+
+from sturdis.access.bullmq import events
+from sturdis.access.local import clock
+from sturdis.data.archive import rollbacks
+from sturdis.data.archive.exports import live, storage
+from sturdis.data.archive.exports.ledger import evidence, identity
+from sturdis.data.archive.exports.ledger.job_table import JobTable
+from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
+from sturdis.data.archive.exports.live import Paired
+from sturdis.data.archive.exports.records import Counters, QueueState
+from sturdis.data.archive.rollbacks import Cutoff, EarlierJob, Presence, identify_job
+from sturdis.data.archive.stores.store import Store
+from sturdis.model.bullmq.events import order
+from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
+
+SEARCHED_EXPORTS = 60
+"""With stock settings, a snapshot is up to an hour old, and there is at most an export a minute."""
+
+CHECKED_EVENTS = 10
+
+
+def judge_bull_queues(
+    table: JobTable, states: Iterable[QueueState], counters: Counters, server: Paired
+) -> None:
+    """Record for each queue of Bull whether the restart lost jobs, and which ones it cannot have.
+
+    The table must know which jobs the server still has.
+    """
+    entries = [entry for entry in table.changed.values() if entry.is_bull]
+    if not entries:
+        return
+    started_empty = all(
+        info.get("run_id") in counters.run_ids and rollbacks.has_started_empty(info)
+        for info in live.infos(server.masters)
+    )
+    last_ids = {state.name: state.progress.last_id for state in states}
+    for entry in entries:
+        has_survivor = evidence.has_survivor(table, entry)
+        if started_empty and not has_survivor:
+            _record_loss(table, entry, "reset")
+            continue
+        cutoff = rollbacks.find_cutoff(_list_jobs(table, entry), last_ids.get(entry.name, 0))
+        entry.cutoff = cutoff.ignore_survivors() if entry.has_marks else cutoff
+        if _lacks_future_job(table, entry, cutoff):
+            _record_loss(table, entry, "rollback" if has_survivor else "reset")
+
+    # All queues of a server are saved together. In a cluster, they may be on different servers.
+    went_back = not server.masters.is_cluster and any(
+        gap.kind == "rollback" for entry in table.changed.values() for gap in entry.gaps
+    )
+    for entry in entries:
+        if went_back:
+            _record_loss(table, entry, "rollback")
+        elif not any(gap.took_jobs for gap in entry.gaps) and table.has_absent(entry):
+            # Workers may have reconnected before the backup process did.
+            entry.gaps = [gap._replace(is_blind=True) for gap in entry.gaps]
+
+
+def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
+    """Turn the gap that the restart left in the subscription into one that took jobs."""
+    if not entry.gaps:
+        table.note_gap(entry, kind, clock.now_ms())
+    elif not any(gap.took_jobs for gap in entry.gaps):
+        entry.gaps[-1] = entry.gaps[-1]._replace(kind=kind)
+
+
+def _list_jobs(table: JobTable, entry: QueueEntry) -> Iterator[EarlierJob]:
+    condition = "(is_exported OR step < ?) AND scheduler IS NULL AND mark = ''"
+    rows = table.select(entry, "serial, presence, is_displaced", condition, entry.first_gap_step)
+    for serial, is_present, is_displaced in rows:
+        job = table.job(entry, serial)
+        if job is None:
+            continue
+        presence: Presence = "missing"
+        if is_present:
+            presence = "present"
+        elif is_displaced == identity.CERTAINLY:
+            presence = "id_reused"
+        yield EarlierJob(*identify_job(job), presence)
+
+
+def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> bool:
+    """Return whether a job is missing that is not due yet, and is newer than all survivors."""
+    condition = "is_early AND state = 'delayed' AND presence = '' AND scheduler IS NULL"
+    for (serial,) in table.select(entry, "serial", condition):
+        job = table.job(entry, serial)
+        if job is None or float(job.place) / DELAY_UNIT <= clock.now_ms():
+            continue
+        if cutoff.locate(*identify_job(job)) != "kept":
+            return True
+    return False
+
+
+def has_own_data(
+    store: Store, table: JobTable, states: Iterable[QueueState], server: Paired
+) -> bool:
+    """Return whether the server has a job or an event that the backup has seen.
+
+    Another server with the same queue names looks like a rollback too, but has neither.
+    """
+    if any(evidence.has_survivor(table, entry) for entry in table.changed.values()):
+        return True
+    ranges = {state.name: state.progress for state in states}
+    candidates = (
+        (name, event)
+        for name, event in _list_known_events(store, table)
+        if event
+        and name in ranges
+        and order(ranges[name].first_event) <= order(event) <= order(ranges[name].last_event)
+    )
+    checks: Counter[Queue] = Counter()
+    for name, event in candidates:
+        checks[name] += 1
+        if checks[name] <= CHECKED_EVENTS:
+            with server.select(name) as (link, queue):
+                if events.holds(link, queue, event):
+                    return True
+    return False
+
+
+def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, str]]:
+    """Yield IDs of events from before the restart: the journal's, then those of exports."""
+    for name, entry in table.entries.items():
+        for event in entry.sampled_events:
+            yield name, event
+    listing = storage.openable(store, storage.listing(store))
+    times = [time_ms for time_ms in listing.times if time_ms < table.base.time_ms]
+    earlier = islice(storage.newest_first(store, times), SEARCHED_EXPORTS)
+    for record in chain([table.base], earlier):
+        for state in record.queues:
+            yield state.name, state.progress.first_event
+            yield state.name, state.progress.last_event

@@ -1,0 +1,91 @@
+"""Works out which jobs a restarted server came back with, in a queue that keeps no events.
+
+After a restart from a snapshot, a missing job of Bull has two explanations. The snapshot lacked it,
+or the snapshot had it and a worker has run it since. The queue's ID counter separates the two,
+because a snapshot has every unfinished job up to the counter's value at that time, and none after.
+"""
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.export_format import JobLine
+from sturdis.model.bullmq.keys import ID_DIGITS
+
+CLOCK_ERROR_MS = 5_000
+"""A job's timestamp comes from its producer's clock."""
+
+Presence = Literal["present", "id_reused", "missing"]
+
+Side = Literal["kept", "lost", "unknown"]
+"""Whether the data that the server came back with had a job."""
+
+
+class EarlierJob(NamedTuple):
+    """A job from before the restart."""
+
+    number: int
+    """Its ID if the counter generated that; 0 for a custom ID."""
+    timestamp: int
+    presence: Presence
+
+
+class Cutoff(Struct, frozen=True):
+    """Bounds on the point at which the server's data was saved."""
+
+    kept_number: int = 0
+    kept_ms: int = 0
+    """The highest ID and timestamp among the jobs that survived."""
+    lost_number: float = math.inf
+    lost_ms: float = math.inf
+    """The lowest ID and timestamp among the jobs that were certainly added after that point."""
+
+    def locate(self, number: int, timestamp: int) -> Side:
+        """Return on which side of that point a missing job was added."""
+        if number:
+            is_later = number >= self.lost_number
+            is_earlier = number < self.kept_number
+        else:
+            # Every job raises the counter, so data whose counter was zero had no job at all.
+            is_later = self.lost_number == 1 or timestamp > self.lost_ms + CLOCK_ERROR_MS
+            is_earlier = timestamp < self.kept_ms - CLOCK_ERROR_MS
+        if is_later:
+            return "lost"
+        return "kept" if is_earlier else "unknown"
+
+    def ignore_survivors(self) -> "Cutoff":
+        """Return the bounds for a queue in which a restore may have added old jobs at any time."""
+        return Cutoff(lost_number=self.lost_number, lost_ms=self.lost_ms)
+
+
+def find_cutoff(jobs: Iterable[EarlierJob], counter: int) -> Cutoff:
+    """Return the bounds that follow from a queue's earlier jobs, and its current ID counter."""
+    kept_number = 0
+    kept_ms = 0
+    lost_number = counter + 1
+    lost_ms = math.inf
+    for job in jobs:
+        if job.presence == "present":
+            kept_number = max(kept_number, job.number)
+            kept_ms = max(kept_ms, job.timestamp)
+        elif job.number and (job.presence == "id_reused" or job.number > counter):
+            lost_number = min(lost_number, job.number)
+            lost_ms = min(lost_ms, job.timestamp)
+    return Cutoff(kept_number, kept_ms, lost_number, lost_ms)
+
+
+def has_started_empty(info: Mapping[str, str]) -> bool:
+    """Return whether INFO proves that a server process began without any key."""
+    was_replica = bool(info.get("master_replid2", "").strip("0"))
+    has_aof = info.get("aof_enabled") != "0"
+    return info.get("rdb_last_load_keys_loaded") == "0" and not has_aof and not was_replica
+
+
+def identify_job(job: JobLine) -> tuple[int, int]:
+    """Return the `number` and `timestamp` of an exported job."""
+    is_number = job.id.isdecimal() and len(job.id) <= ID_DIGITS
+    is_generated = is_number and '"jobId"' not in job.fields.get("opts", "")
+    timestamp = job.fields["timestamp"]
+    return int(job.id) if is_generated else 0, int(timestamp) if timestamp.isdecimal() else 0

@@ -1,0 +1,60 @@
+"""Judges the jobs that are missing after a rollback, in a queue whose events do not show runs."""
+
+from collections.abc import Iterable
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.export_format import JobLine, QueueLine, QueuePart, to_bytes
+from sturdis.data.archive import rollbacks
+from sturdis.data.archive.losses import scheduler_of
+from sturdis.data.archive.rollbacks import EarlierJob, Presence, identify_job
+from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
+
+
+class Untraced(Struct):
+    """IDs of missing jobs that the rollback may not have taken."""
+
+    kept: set[bytes] = set()
+    """The server came back with these, so they have run or were removed since."""
+    may_have_run: set[bytes] = set()
+
+
+def judge_missing_jobs(
+    before: Iterable[QueuePart], after: Iterable[QueuePart], until_ms: int, *, trust_survivors: bool
+) -> Untraced:
+    """Compare a queue's exports from before and after a gap that ended at `until_ms`."""
+    timestamps: dict[str, str] = {}
+    counter = 0
+    is_paused = False
+    for line in after:
+        if isinstance(line, JobLine):
+            timestamps[line.id] = line.fields["timestamp"]
+        elif isinstance(line, QueueLine):
+            counter = line.last_id
+            is_paused = line.is_paused
+
+    jobs: dict[bytes, EarlierJob] = {}
+    runnable: set[bytes] = set()
+    for line in before:
+        if not isinstance(line, JobLine) or scheduler_of(to_bytes(line.id)):
+            continue
+        presence: Presence = "missing"
+        if line.id in timestamps:
+            is_same = timestamps[line.id] == line.fields["timestamp"]
+            presence = "present" if is_same else "id_reused"
+        jobs[to_bytes(line.id)] = EarlierJob(*identify_job(line), presence)
+        is_due = line.state != "delayed" or float(line.place) / DELAY_UNIT <= until_ms
+        if is_due and not is_paused and line.state not in FINISHED:
+            runnable.add(to_bytes(line.id))
+
+    cutoff = rollbacks.find_cutoff(jobs.values(), counter)
+    if not trust_survivors:
+        cutoff = cutoff.ignore_survivors()
+    result = Untraced()
+    for job_id, job in jobs.items():
+        side = cutoff.locate(job.number, job.timestamp)
+        if job.presence != "present" and side == "kept":
+            result.kept.add(job_id)
+        elif job.presence != "present" and side == "unknown" and job_id in runnable:
+            result.may_have_run.add(job_id)
+    return result
