@@ -52,7 +52,7 @@ def url_of(server):
 
 
 def _automatic_restores(build, name, mode):
-    """Record one restart that is restored, and one that the backup process misses and skips."""
+    """Record one restart that is restored, and one that is skipped because of a flush."""
     backup = build.folder / name
 
     def has_record(state):
@@ -83,7 +83,7 @@ def _automatic_restores(build, name, mode):
             wait_until(lambda: has_record("restored"), "the jobs are restored")
             wait_until(lambda: not has_open_losses(), "the backup has the restored jobs")
         server.kill()
-        stack.enter_context(empty_server(server.port))
+        stack.enter_context(empty_server(server.port)).call("FLUSHALL")
         with build.started(*run_backup):
             wait_until(lambda: has_record("skipped"), "the second restart is skipped")
             watch = ("watch", url, "--archive", name, "--state", f"{name}-watch", "--once")

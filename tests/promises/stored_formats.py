@@ -44,7 +44,11 @@ FORMATS = {
     ),
     "backup-restores": Format(
         "data.archive.restores model.auto_restore",
-        {"auto": "model.auto_restore:AutoRestore", "blocked": "data.archive.restores:_Blocked"},
+        {
+            "auto": "model.auto_restore:AutoRestore",
+            "blocked": "data.archive.restores:_Blocked",
+            "timeline": "data.archive.restores:Timeline",
+        },
         FIRST,
     ),
     # Backups in replication mode

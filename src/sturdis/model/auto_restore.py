@@ -39,7 +39,26 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     is_older: bool = False
     """Whether the server came back with older data, rather than empty."""
     reason: str = ""
-    """Why it was skipped, or has failed."""
+    """Why it was skipped, has failed, or has withheld jobs."""
+    finished: int = 0
+    """The completed and failed jobs that were restored."""
+    may_have_run: int = 0
+    """The unfinished jobs that were withheld, and remain an open loss."""
+    unobserved_ms: int = 0
+    """How long the old server may have worked without being backed up."""
+    doubtful_until_ms: int = 0
+    """The end of that period if it exceeded `--max-unobserved`; otherwise 0."""
+    started_empty: bool = False
+    """Whether the server is known to have started without any data."""
+    points: tuple[str, ...] = ()
+    """The restore points that the jobs come from."""
+    is_resumed: bool = False
+    """Whether it continues an interrupted restore, whose jobs the counts may not include."""
+
+    @property
+    def needs_person(self) -> bool:
+        """Whether it has left lost jobs for somebody to restore or acknowledge."""
+        return self.state in ("skipped", "failed") or self.may_have_run > 0
 
     def is_recent(self, now_ms: int) -> bool:
         """Return whether it is worth mentioning beside the current state of the backup."""
@@ -48,7 +67,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     @property
     def summary(self) -> str:
         """One sentence, without its period."""
-        jobs = units.counted(self.jobs, "job")
+        jobs = units.counted(self.jobs, "job") if self.losses else "the settings and finished jobs"
         if names := units.listed([queue.short for queue in self.queues], SHOWN_QUEUES):
             jobs += f" of {names}"
         return {
@@ -63,11 +82,21 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
         """Further sentences on a finished restore."""
         counts = (
             (self.schedulers, "Schedulers restored: {}."),
+            (self.finished, "Completed and failed jobs restored: {}."),
             (self.were_active, "Jobs that were active, and run again: {}."),
             (self.new_ids, "Jobs that got a new ID, because a new job had theirs: {}."),
             (self.left_out, "Jobs skipped, because the application added them again: {}."),
         )
         sentences = [text.format(f"{count:,}") for count, text in counts if count]
+        if self.may_have_run and self.state == "restored":
+            jobs = units.counted(self.may_have_run, "other job")
+            sentences.insert(0, f"Not restored: {jobs}, because {self.reason}.")
+        if self.may_have_run and self.doubtful_until_ms:
+            sentences.append(
+                "If your jobs can safely run twice, raise --max-unobserved for future restarts."
+            )
+        if self.is_resumed and self.state == "restored":
+            sentences.append("This completed a restore that had been interrupted.")
         if names := units.listed([queue.short for queue in self.paused], SHOWN_QUEUES):
             sentences.append(f"Queues that were paused before, and stay paused: {names}.")
         if self.is_older and self.state == "restored":

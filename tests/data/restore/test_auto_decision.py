@@ -5,59 +5,105 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from sturdis.data.restore.auto import decision
-from sturdis.data.restore.auto.decision import Follower, Outage, ServerFacts
+from sturdis.data.archive.interface import Loss
+from sturdis.data.archive.restores import Contact, Outage, Timeline
+from sturdis.data.restore.auto import decision, timeline
+from sturdis.data.restore.auto.decision import Contents, ServerFacts, Situation
 from sturdis.health.watch.judge import auto_restores
+from sturdis.model import formats
 from sturdis.model.auto_restore import AutoRestore
+from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import PLAIN
 
 pytestmark = pytest.mark.pure
 
 NOW = 10_000_000
-EMPTY = ServerFacts(run_id="new", started_ms=NOW - 3_000, loaded_keys=0)
-OUTAGE = Outage(current_ms=NOW - 9_000, seen_ms=NOW - 9_000)
-SURE = {"came_back": "empty", "server": EMPTY, "outage": OUTAGE, "restarts_ms": [NOW]}
+FRESH = Contents(has_older_data=False, has_other_keys=False, queues=1)
+EMPTY = ServerFacts(run_id="new", started_ms=NOW - 3_000, loaded_keys=0, contents=FRESH)
+CONTACT = Contact(
+    run_id="old", current_ms=NOW - 9_000, answered_ms=NOW - 9_000, replication_id="a", offset=500
+)
+LOSS = Loss(
+    time_ms=NOW, point="p", kind="restart", queues=(Queue("bull", "mails"),), jobs=7,
+    is_certain=True, is_of_all_queues=True, description="", advice="",
+)  # fmt: skip
+EARLIER = AutoRestore(
+    run_id="old", time_ms=NOW - 30_000, state="restored", cause="restart", losses=()
+)
 
 DOUBTS = {
-    "a client may have deleted": ("came_back", lambda _value: ""),
-    "another server answers": ("server", lambda server: replace(server, started_ms=1)),
-    "FLUSHALL": ("server", lambda server: replace(server, flushes=1)),
-    "evicted": ("server", lambda server: replace(server, evicted_keys=1)),
-    "started with data": ("server", lambda server: replace(server, loaded_keys=5)),
-    "started with data.": ("server", lambda server: replace(server, aof_bytes=5_000)),
-    "behind": ("outage", lambda outage: replace(outage, behind_ms=60_000)),
-    "not running": ("outage", lambda outage: replace(outage, is_observed=False)),
-    "last current": ("outage", lambda outage: replace(outage, current_ms=1)),
-    "restarted 3 times": ("restarts_ms", lambda _times: [NOW - 60_000, NOW - 30_000, NOW]),
+    "a client may have deleted": {"came_back": ""},
+    "a client may have deleted them": {"inherited_id": "a", "inherited_offset": 500},
+    "another server answers": {"started_ms": 1},
+    "another server answers at": {"started_ms": NOW - 60_000, "contents": Contents()},
+    "another server answers at this": {"started_ms": None, "contents": Contents()},
+    "FLUSHALL": {"flushes": 1},
+    "evicted": {"evicted_keys": 1},
+    "started with data": {"loaded_keys": 50},
+    "started with data.": {"aof_bytes": 5_000},
+    "last current": {"contact": replace(CONTACT, current_ms=1)},
+    "restarted 3 times": {"records": [EARLIER, replace(EARLIER, run_id="older")]},
 }
 
 
-def obstacle(*doubts):
-    situation = dict(SURE)
-    for name, change in map(DOUBTS.get, doubts):
-        situation[name] = change(situation[name])
-    return decision.obstacle(**situation, now_ms=NOW)
+def decide(came_back="empty", contact=CONTACT, records=(), limit_ms=5_000, **server):
+    outage = Outage(last_contact=contact, run_id="new", answered_ms=NOW)
+    situation = Situation(
+        server=replace(EMPTY, **server),
+        outages=[outage],
+        losses={replace(LOSS, came_back=came_back): outage},
+        records=records,
+        now_ms=NOW,
+    )
+    return decision.decide(situation, limit_ms)
 
 
-def test_acts_after_an_empty_restart_a_rollback_and_a_failover():
-    assert obstacle() == ""
-    older = replace(EMPTY, loaded_keys=500)
-    assert decision.obstacle("older", older, OUTAGE, [NOW], NOW) == ""
-    promoted = replace(older, started_ms=1, was_replica=True)
-    assert decision.obstacle("older", promoted, OUTAGE, [NOW], NOW) == ""
-    assert decision.cause_of(promoted, OUTAGE) == "failover"
+ORDINARY = {
+    "empty": ({}, "restart"),
+    "own snapshot": ({"came_back": "older", "loaded_keys": 500, "contents": Contents()}, "restart"),
+    "snapshot of an idle queue of Bull": ({"loaded_keys": 2}, "restart"),
+    "snapshot with our replication ID": (
+        {"came_back": "", "loaded_keys": 500, "inherited_id": "a", "inherited_offset": 100},
+        "restart",
+    ),
+    "replacement": ({"started_ms": NOW - 60_000}, "restart"),
+    "implausible uptime": ({"started_ms": None, "loaded_keys": None}, "restart"),
+    "failover": ({"came_back": "older", "started_ms": 1, "inherited_id": "b"}, "failover"),
+}
+
+
+@pytest.mark.parametrize("name", ORDINARY)
+def test_acts_after_every_ordinary_restart(name):
+    facts, cause = ORDINARY[name]
+    record = decide(**facts)
+    assert (record.state, record.cause, record.doubtful_until_ms) == ("started", cause, 0), record
 
 
 @pytest.mark.parametrize("doubt", DOUBTS)
 def test_each_doubt_is_named(doubt):
-    assert doubt in obstacle(doubt)
+    assert doubt in decide(**DOUBTS[doubt]).reason
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(100))
-def test_no_doubt_cancels_another(seed):
-    chance = random.Random(seed)  # noqa: S311  a seed
-    assert obstacle(*chance.sample([*DOUBTS], chance.randint(2, 5)))
+def test_no_doubt_cancels_another_whatever_the_limit():
+    chance = random.Random(1)  # noqa: S311  a seed
+    for _ in range(500):
+        facts = {}
+        for doubt in chance.sample([*DOUBTS], chance.randint(2, 5)):
+            facts |= DOUBTS[doubt]
+        assert decide(**facts, limit_ms=10**9).state == "skipped", facts
+
+
+def test_a_long_unobserved_period_withholds_jobs_but_does_not_cancel():
+    contact = replace(CONTACT, unobserved_ms=5_001)
+    record = decide(contact=contact)
+    assert (record.state, record.doubtful_until_ms) == ("started", NOW)
+    assert decide(contact=contact, limit_ms=300_000).doubtful_until_ms == 0
+
+
+def test_an_interrupted_restore_passes_on_its_points_and_doubts():
+    interrupted = replace(EARLIER, state="started", points=("q",), doubtful_until_ms=5)
+    record = decide(records=[interrupted])
+    assert (record.points, record.doubtful_until_ms, record.is_resumed) == (("p", "q"), 5, True)
 
 
 def test_jobs_must_fit_and_be_older_than_the_restart():
@@ -65,36 +111,49 @@ def test_jobs_must_fit_and_be_older_than_the_restart():
     assert decision.lack_of_memory(full, 100)
     assert not decision.lack_of_memory(full, 10)
     assert not decision.lack_of_memory(EMPTY, 10**12)
-    assert decision.later_deletion(EMPTY, EMPTY.started_ms + 60_000)
-    assert not decision.later_deletion(EMPTY, EMPTY.started_ms - 1)
+    assert decision.later_deletion(Outage(answered_ms=NOW), NOW + 60_000)
+    assert not decision.later_deletion(Outage(answered_ms=NOW), NOW - 1)
 
 
-@pytest.mark.parametrize("seed", range(100))
-def test_counts_only_the_time_in_which_the_server_may_have_worked_unseen(seed):
+@pytest.mark.parametrize("seed", range(30))
+def test_counts_the_unobserved_time_however_often_the_backup_process_is_replaced(seed):
     chance = random.Random(seed)  # noqa: S311  a seed
     old = ServerFacts(run_id="old", started_ms=1)
-    follower, now = Follower(stored_ms=0), NOW
-    follower.see(now, old, is_current=True)
-    lagging, down = chance.randint(0, 20), chance.randint(1, 200)
-    suspended = chance.choice([0, 60_000])
-    for server in [old] * lagging + [None] * down:
+    now = NOW
+    state = timeline.record_poll(timeline.resume(None, 0, now), now, old, is_current=True)
+    expected_ms = 0
+    for server in [old] * chance.randint(0, 20) + [None] * chance.randint(1, 50):
+        if chance.random() < 0.2:
+            absence_ms = chance.choice([0, 60_000])
+            now += absence_ms
+            expected_ms += absence_ms
+            state = timeline.resume(formats.decode(formats.encode(state), Timeline), NOW, now)
         now += 1_000
-        follower.see(now, server, is_current=False)
-    now += 1_000 + suspended
-    follower.note_suspension(suspended)
-    follower.see(now, ServerFacts(run_id="new", started_ms=now), is_current=False)
-    (outage,) = follower.outages
-    assert outage.behind_ms == 1_000 * lagging + suspended
-    assert outage.is_observed
-    assert follower.outage_before(now) is outage
-    assert follower.outage_before(NOW - 1) is None
+        expected_ms += 1_000 if server else 0
+        state = timeline.record_poll(state, now, server, is_current=False)
+    state = timeline.record_poll(state, now + 1_000, EMPTY, is_current=False)
+
+    (outage,) = state.outages
+    assert outage.last_contact.unobserved_ms == expected_ms
+    assert timeline.find_outage(state, now) is outage
+    assert timeline.find_outage(state, NOW - 1) is None
 
 
-@pytest.mark.parametrize(("started_ms", "observed"), [(NOW - 70_000, []), (NOW, [False])])
-def test_a_new_backup_process_knows_only_of_a_restart_since_the_last_write(started_ms, observed):
-    follower = Follower(stored_ms=NOW - 60_000)
-    follower.see(NOW, ServerFacts(run_id="one", started_ms=started_ms), is_current=False)
-    assert [outage.is_observed for outage in follower.outages] == observed
+@pytest.mark.parametrize(
+    ("started_ms", "periods"), [(NOW - 70_000, []), (None, []), (NOW, [60_000])]
+)
+def test_without_a_timeline_only_the_uptime_shows_a_restart(started_ms, periods):
+    state = timeline.resume(None, NOW - 60_000, NOW)
+    server = ServerFacts(run_id="one", started_ms=started_ms)
+    state = timeline.record_poll(state, NOW, server, is_current=False)
+    assert [outage.last_contact.unobserved_ms for outage in state.outages] == periods
+
+
+def test_watch_alerts_on_jobs_that_were_withheld():
+    partial = decision.conclude(replace(decide(), state="restored", may_have_run=3))
+    (notice,) = auto_restores.unsent([partial], [], NOW / 1000, PLAIN)
+    assert notice.finding.id == "jobs.not_restored"
+    assert "3 other jobs" in notice.finding.seen
 
 
 def test_watch_sends_each_result_once():

@@ -1,9 +1,6 @@
 """`archive run --auto-restore` as a process of its own, with servers that really restart."""
 
-import json
-import shutil
-import subprocess
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 
 import pytest
 from msgspec.structs import replace
@@ -12,64 +9,15 @@ from sturdis.access.local import clock
 from sturdis.data.archive import restores
 from sturdis.data.archive.kinds import open_backup
 from sturdis.model.auto_restore import AutoRestore
+from tests.data.restore.auto_site import AutoSite
 from tests.support.archives import SETTINGS
-from tests.support.backup_sites import Site
-from tests.support.running import STURDIS, error_code, sturdis
+from tests.support.running import error_code, sturdis
 from tests.support.servers import LOOPBACK, start_server, wait_until
 from tests.support.watching import hook
 
 pytestmark = [pytest.mark.slow, pytest.mark.tier("embedded")]
 
 JOBS = 30
-
-
-class AutoSite(Site):
-    def __init__(self, folder, stack, mode):
-        super().__init__(folder, stack)
-        self.mode = mode
-        self.logs = []
-
-    @contextmanager
-    def backup(self, *options):
-        log = self.folder / f"backup-{len(self.logs)}.log"
-        self.logs.append(log)
-        command = [*STURDIS, "archive", "run", self.url, self.address, "--json", "--no-snapshots"]
-        with (
-            log.open("wb") as output,
-            subprocess.Popen([*command, *self.mode, *options], stdout=output) as process,
-        ):
-            try:
-                yield process
-            finally:
-                process.terminate()
-
-    def await_current(self):
-        def is_current():
-            answer = sturdis("archive", "status", self.url, self.address, "--json")
-            status = json.loads(answer.stdout)
-            return answer.returncode == 0 and not status.get("unstored")
-
-        wait_until(is_current, "the backup is current")
-
-    def come_back(self, *settings, saved=None):
-        self.server.kill()
-        if saved:
-            shutil.copy(saved, self.folder / "live/dump.rdb")
-        started = start_server(self.folder / "live", *SETTINGS, *settings, port=self.server.port)
-        self.server = self._stack.enter_context(started)
-        (self.folder / "live/dump.rdb").unlink(missing_ok=True)
-
-    def results(self):
-        lines = (line for log in self.logs for line in log.read_text().split("\n")[:-1])
-        events = (event for event in map(json.loads, lines) if "run_id" in event)
-        return [event for event in events if event["state"] != "started"]
-
-    def await_result(self, number=1):
-        wait_until(lambda: len(self.results()) >= number, "the backup process has decided")
-        return self.results()[number - 1]
-
-    def waiting(self):
-        return sorted(self.server.call("LRANGE", "bull:mails:wait", 0, -1))
 
 
 @pytest.fixture(params=[(), ("--exports",)], ids=["replication", "exports"])
@@ -131,12 +79,14 @@ def test_restores_after_a_rollback_to_a_restored_queue(site):
     assert site.waiting() == before
 
 
-def test_does_not_restore_a_restart_that_it_has_missed(site):
+def test_withholds_waiting_jobs_after_a_restart_that_it_has_missed(site):
     with site.backup("--auto-restore"):
         site.await_current()
     site.come_back()
-    with site.backup("--auto-restore"):
-        assert "was not running" in site.await_result()["reason"]
+    with site.backup("--auto-restore", "--max-unobserved", "0s"):
+        result = site.await_result()
+    assert (result["state"], result["may_have_run"]) == ("skipped", JOBS), result
+    assert [record.state for record in restores.automatic(site.store)] == ["skipped"]
     assert site.waiting() == []
 
 

@@ -1,33 +1,76 @@
 """`archive run --auto-restore`: runs the automatic restore, and prints what it does."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import msgspec
 
+from sturdis.access.local import clock
 from sturdis.access.reach.server import at_address
 from sturdis.cli.shared.output import Output
-from sturdis.data.restore.auto.run import AutoRestorer, Warned
-from sturdis.model.auto_restore import AutoRestore
+from sturdis.data.restore.auto import decision
+from sturdis.data.restore.auto import server as live
+from sturdis.data.restore.auto.observer import find_last_write_ms
+from sturdis.data.restore.auto.restoring import Progress
+from sturdis.data.restore.auto.run import AutoRestorer, Notice, Warned
+from sturdis.errors import TargetError
 from sturdis.model.target import TargetRequest
+from sturdis.text import units
+
+START_SECONDS = 180.0
+"""How long to wait for a server that starts together with this process."""
+
+RETRY_SECONDS = 0.5
 
 
 @contextmanager
 def running(
-    output: Output, target: TargetRequest, store: str, program: str | None
-) -> Iterator[Callable[[object], None]]:
-    """Restore automatically during the block. Yield a function that takes the backup's notices."""
-
-    def report(notice: AutoRestore | Warned) -> None:
-        if isinstance(notice, Warned):
-            fix = f"\nFix: {notice.do}" if notice.do else ""
-            output.warning(f"{notice.what}.{fix}")
-            return
-        values = {"event": "archive-auto-restore", **msgspec.to_builtins(notice)}
-        lines = [f"archive: {notice.summary}", *(f"  {detail}" for detail in notice.details)]
-        output.event(values, "\n".join(lines))
-
-    restorer = AutoRestorer(at_address(target), store, report, program)
+    output: Output,
+    target: TargetRequest,
+    store: str,
+    program: str | None,
+    max_unobserved: float | None = None,
+) -> Iterator[AutoRestorer]:
+    """Restore automatically during the block. The restorer must get the backup's notices."""
+    limit_ms = decision.MAX_UNOBSERVED_MS if max_unobserved is None else 1000 * max_unobserved
+    if limit_ms > decision.MAX_AGE_MS:
+        longest = units.lasting(decision.MAX_AGE_MS / 1000)
+        output.warning(
+            f"--max-unobserved is limited to {longest}. After a longer outage, nothing is restored "
+            "automatically."
+        )
+    # Without an earlier backup, a wrong address is likelier than a restart.
+    if _is_starting(target) and find_last_write_ms(store):
+        output.aside(
+            f"archive: waiting up to {units.lasting(START_SECONDS)} for the server to start"
+        )
+        clock.wait_for(lambda: not _is_starting(target), START_SECONDS, every=RETRY_SECONDS)
+    report = partial(_print_notice, output)
+    restorer = AutoRestorer(at_address(target), store, report, program, round(limit_ms))
     output.aside("archive: jobs that are lost in a restart or failover are restored automatically")
     with restorer.running():
-        yield restorer.hear
+        yield restorer
+
+
+def _is_starting(target: TargetRequest) -> bool:
+    try:
+        return live.is_loading(at_address(target))
+    except TargetError as error:
+        return error.code == "target.unreachable"
+
+
+def _print_notice(output: Output, notice: Notice) -> None:
+    if isinstance(notice, Warned):
+        fix = f"\nFix: {notice.do}" if notice.do else ""
+        output.warning(f"{notice.what}.{fix}")
+        return
+    values = msgspec.to_builtins(notice)
+    if isinstance(notice, Progress):
+        text = "archive: reading the lost jobs from the backup"
+        if notice.total:
+            text = f"archive: restoring job {notice.restored:,} of {notice.total:,}"
+        output.event({"event": "archive-auto-restore-progress", **values}, text)
+        return
+    lines = [f"archive: {notice.summary}", *(f"  {detail}" for detail in notice.details)]
+    output.event({"event": "archive-auto-restore", **values}, "\n".join(lines))

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from sturdis.data.archive.heartbeat import Beat
     from sturdis.data.archive.notices import Notice
     from sturdis.data.archive.stream.writer.maintenance import Policy
+    from sturdis.data.restore.auto.run import AutoRestorer
 
 LONGEST_WAIT_SECONDS = 60.0
 """The upper limit of `--every` for the replication stream."""
@@ -80,6 +81,14 @@ NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster", *UNSAFE_STR
     is_flag=True,
     help="Restore the jobs automatically if the server loses them in a restart or failover. Jobs "
     "that were active run again. Requires a Redis user that may write the queues.",
+)
+@click.option(
+    "--max-unobserved",
+    type=AGE,
+    metavar="AGE",
+    help="With --auto-restore, how long the server may have worked without being backed up. After "
+    "a longer period, jobs that may have run in it are left for you to restore. Raise this only "
+    "if your jobs can safely run twice (default: 5s, at most 15m).",
 )
 @expect_option
 @click.option(
@@ -170,7 +179,17 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
         options["every"] = THRIFTY_SECONDS
     options["beat"] = _beat(options.pop("heartbeat"))
     options["expect"] = checked(output, options["expect"])
-    with _restoring(output, source, policy.server, is_on=options.pop("auto_restore")) as listener:
+    restoring: AbstractContextManager[AutoRestorer | None] = nullcontext()
+    max_unobserved = options.pop("max_unobserved")
+    if options.pop("auto_restore"):
+        from sturdis.cli.archive import auto_restore
+
+        target = source.server(output, "run")
+        restoring = auto_restore.running(
+            output, target, source.store, policy.server, max_unobserved
+        )
+    with restoring as restorer:
+        listener = restorer.hear if restorer else lambda _notice: None
         options["listener"] = listener
         if not exports and _follow_if_possible(output, source, maintenance, options):
             return
@@ -180,18 +199,8 @@ def run_command(output: Output, /, source: Source, *, exports: bool, **options: 
             output, source.server(output, "run"), source.store, adopt=options["adopt"], every=every,
             maintenance=maintenance, metrics=metrics, full_every=full_every, thrifty=thrifty,
             beat=options["beat"], expect=options["expect"], listener=listener,
+            is_restoring=lambda: restorer is not None and restorer.is_restoring,
         )  # fmt: skip
-
-
-def _restoring(
-    output: Output, source: Source, program: str | None, *, is_on: bool
-) -> AbstractContextManager[Callable[[object], None]]:
-    """Return the context of `--auto-restore`, whose value takes the backup's notices."""
-    if not is_on:
-        return nullcontext(lambda _notice: None)
-    from sturdis.cli.archive import auto_restore
-
-    return auto_restore.running(output, source.server(output, "run"), source.store, program)
 
 
 def _beat(typed: str | None) -> "Beat | None":
@@ -300,7 +309,13 @@ def _printing(
     return notify
 
 
-NEEDS = {"cluster_ca": "serve", "sentinel": "serve", "metrics": "exports", "full_every": "exports"}
+NEEDS = {
+    "cluster_ca": "serve",
+    "sentinel": "serve",
+    "metrics": "exports",
+    "full_every": "exports",
+    "max_unobserved": "auto_restore",
+}
 """Maps an option to the option without which it has no effect."""
 
 EXCLUDES = {

@@ -43,7 +43,9 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
     open_ids = {part.short_id for loss in certain for part in (loss, *loss.parts)}
     # Why a loss was not restored automatically belongs next to the command that restores it.
     unrestored = [
-        record for record in recent if record.state != "restored" and open_ids & {*record.losses}
+        record
+        for record in recent
+        if (record.needs_person or record.state == "started") and open_ids & {*record.losses}
     ]
     others = (_auto_restore(record) for record in recent if record not in unrestored)
     notes = (*encryption.notes(backup.store), *others, *_notes(status, has_server=has_server))
@@ -95,13 +97,13 @@ def _losses(losses: Sequence[Loss], unrestored: Sequence[AutoRestore], advice: A
         return []
     remarks = (*map(loss_screen.remark, losses), *map(_auto_restore, unrestored))
     restore = (_restore_command(loss, advice) for loss in losses)
-    accept = (loss_screen.accept_command(loss, advice) for loss in losses)
+    accept = [loss_screen.accept_command(loss, advice) for loss in losses if loss.is_recorded]
     return [
         loss_screen.table(losses),
         screen.lines(
             *map(screen.paragraph, remarks),
             screen.suggestion("Restore them:", *restore),
-            screen.suggestion("If this was intended:", *accept),
+            screen.suggestion("If this was intended:", *accept) if accept else "",
         ),
     ]
 

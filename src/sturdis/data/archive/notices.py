@@ -48,6 +48,8 @@ class Followed(Struct, frozen=True):
     time_ms: int
     chain: str
     """The chain that gets the writes."""
+    process: str = ""
+    """The server's run ID; empty if it reports none."""
 
 
 class Interrupted(Struct, frozen=True):

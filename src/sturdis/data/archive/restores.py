@@ -22,6 +22,7 @@ _R = TypeVar("_R")
 
 _AUTOMATIC = f"{layout.RESTORES}auto-"
 
+_TIMELINE = f"{layout.RESTORES}timeline{layout.RECORD}"
 _BLOCKED = f"{layout.RESTORES}blocked{layout.RECORD}"
 
 KEPT = 20
@@ -41,6 +42,53 @@ class _Blocked(Struct, frozen=True):
 
     format: int = formats.FIRST
     stuck: tuple[Stuck, ...] = ()
+
+
+class Contact(Struct, frozen=True, kw_only=True):
+    """What is known about a server process, as of its last answer."""
+
+    run_id: str = ""
+    answered_ms: int = 0
+    current_ms: int = 0
+    """When the backup was last known to be current."""
+    unobserved_ms: int = 0
+    """How long the server may have worked since `current_ms`."""
+    replication_id: str = ""
+    offset: int = 0
+    keys: int = 0
+
+
+class Outage(Struct, frozen=True, kw_only=True):
+    """The time between the last answer of one server process, and the first of another."""
+
+    last_contact: Contact = Contact()
+    run_id: str = ""
+    answered_ms: int
+
+
+class Timeline(Struct, frozen=True, kw_only=True):
+    """What `--auto-restore` has observed, so that the next backup process decides the same way."""
+
+    format: int = formats.FIRST
+    polled_ms: int = 0
+    contact: Contact = Contact()
+    outages: tuple[Outage, ...] = ()
+    """The last ones, the oldest first."""
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the server answered the last poll, and the backup was current then."""
+        return self.contact.current_ms == self.polled_ms
+
+
+def load_timeline(store: Store) -> Timeline | None:
+    """Return the stored timeline; None if there is none. Errors as for `automatic`."""
+    return _read(store, _TIMELINE, Timeline) if stores.exists(store, _TIMELINE) else None
+
+
+def save_timeline(store: Store, timeline: Timeline) -> None:
+    """Replace the stored timeline."""
+    store.upload(_TIMELINE, _content(timeline))
 
 
 def automatic(store: Store) -> list[AutoRestore]:
@@ -88,7 +136,8 @@ def record_stuck(store: Store, found: Sequence[Stuck]) -> None:
 
 def _name(record: AutoRestore) -> str:
     # A process that skips a restart must not keep a better informed one from acting.
-    suffix = "-skipped" if record.state == "skipped" else ""
+    # Jobs are only withheld by a restore that has started, whose record this one replaces.
+    suffix = "-skipped" if record.state == "skipped" and not record.may_have_run else ""
     return f"{_AUTOMATIC}{digest(record.run_id)}{suffix}{layout.RECORD}"
 
 

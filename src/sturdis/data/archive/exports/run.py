@@ -88,6 +88,10 @@ class _StoppedError(Exception):
     """Cancels an export or a test restore."""
 
 
+class _PostponedError(Exception):
+    """Cancels a test restore, which is repeated after the next export."""
+
+
 class Exporter:
     """Exports a server, and follows its events, until it is stopped.
 
@@ -101,6 +105,7 @@ class Exporter:
         full_every: Seconds between two exports that read every job; None uses the default.
         thrifty: Whether to read and store less often; None: if the provider bills commands.
         expect: The team's expectations, as `QUEUE:KEY=VALUE`.
+        is_restoring: Returns whether this process is restoring jobs, which postpones early exports.
     """
 
     def __init__(
@@ -115,7 +120,9 @@ class Exporter:
         full_every: float | None = None,
         thrifty: bool | None = None,
         expect: Sequence[str] = (),
+        is_restoring: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_restoring = is_restoring
         is_billed = providers.bills_commands(server.address) if thrifty is None else thrifty
         self._is_billed = is_billed
         if full_every is None:
@@ -134,6 +141,7 @@ class Exporter:
         self._proof: notices.Proven | None = None
         self._failing_since: float | None = None
         self._maintenance_due = -math.inf
+        self._has_postponed = False
         self._lease = Lease(store, warn=notify, expect=expect)
         """Used only to publish problems to `status`. Two exporters do not conflict."""
 
@@ -189,7 +197,11 @@ class Exporter:
         while True:
             self._journal.require_running()
             due = began + self._every
-            if self._journal.restore_seen.is_set():
+            if self._is_restoring():
+                # An export ends the journal, which shows the restored jobs that have already run.
+                # A restore needs that to resume if the server crashes halfway.
+                pass
+            elif self._journal.restore_seen.is_set():
                 due = earliest
             elif self._journal.loss_suspected.is_set():
                 due = min(due, self._next_allowed(PROMPT_EXPORTS))
@@ -230,6 +242,12 @@ class Exporter:
     def _checkpoint(self) -> None:
         if self._stop.is_set():
             raise _StoppedError
+
+    def _yield_to_loss(self) -> None:
+        """Let the export that finds a loss go first, but only once, so that tests still happen."""
+        self._checkpoint()
+        if self._journal.loss_suspected.is_set() and not self._has_postponed:
+            raise _PostponedError
 
     def _export(self) -> Record:
         server = self._server = replace(
@@ -283,13 +301,17 @@ class Exporter:
         began, proof = time.monotonic(), None
         self._maintenance_due = time.monotonic() + min(interval, RETRY_SECONDS)
         try:
-            proof = prove.prove(self._store, record, policy.server, self._checkpoint)
+            proof = prove.prove(self._store, record, policy.server, self._yield_to_loss)
+            self._has_postponed = False
             self._proof = notices.Proven(proof)
             self._lease.record_round("", time.monotonic() - began)
             self._notify(self._proof)
             if not proof.differences:
                 self._prune(policy.keep)
                 self._maintenance_due = time.monotonic() + interval
+        except _PostponedError:
+            self._has_postponed = True
+            self._maintenance_due = -math.inf
         except SturdisError as error:
             self._checkpoint()
             if proof is None and (obstacle := schedule.failure_of(error)):

@@ -1,19 +1,24 @@
 """Decides whether a loss is restored without asking anybody.
 
-The invariant: jobs are restored only if a restart or a failover explains why they are gone, and the
-backup was current until then. Whatever is unsure is left to a person.
+The invariant: jobs are restored only if a restart or a failover explains why they are gone, and
+only into the server that has lost them. Whatever is unsure is left to a person.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from sturdis.data.archive.interface import Loss
 from sturdis.data.archive.losses import CameBack
+from sturdis.data.archive.restores import Outage
+from sturdis.data.archive.rollbacks import CLOCK_ERROR_MS
+from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
 
-MAX_BEHIND_MS = 5_000
-"""How long the server may have worked unseen by the backup. Jobs that ran then would run again."""
+MAX_UNOBSERVED_MS = 5_000
+"""The default of `--max-unobserved`. Jobs that ran in such a period run again."""
 
 MAX_AGE_MS = 15 * 60_000
 """After this long, the server may only have been out of reach, or somebody may have acted."""
@@ -25,8 +30,14 @@ RESTARTS_MS = 10 * 60_000
 UPTIME_ERROR_MS = 2_000
 """The server reports its uptime in whole seconds."""
 
-CLOCK_ERROR_MS = 5_000
-"""A job's timestamp comes from its producer's clock."""
+MAX_OVERLAP_MS = 10 * 60_000
+"""How long a platform may run a new server before it stops the old one."""
+
+BACKED_UP_MS = 60_000
+"""Within this time after a restore, the backup may not know yet which jobs it has left out."""
+
+KEYS_OF_IDLE_QUEUE = 6
+"""The most keys that a queue of Bull has while its workers are keeping up."""
 
 EMPTY_AOF_BYTES = 1024
 """An append-only file without keys still has a header."""
@@ -37,118 +48,172 @@ MEMORY_PER_BYTE = 2
 FULL_PERCENT = 90
 
 
+class Contents(Struct, frozen=True):
+    """What a sample of a server's keys shows."""
+
+    has_older_data: bool = True
+    """Whether a key may be from before the outage, when the application used another server."""
+    has_other_keys: bool = True
+    """Whether a key may belong to anything but a queue of Bull."""
+    queues: int = 0
+    has_restored_jobs: bool = False
+
+
 class ServerFacts(Struct, frozen=True, kw_only=True):
     """A server process, as INFO describes it."""
 
     run_id: str
-    started_ms: int
+    started_ms: int | None
+    """None if its uptime is missing or implausible."""
     is_ready: bool = True
     """Whether it is a master that has loaded its data."""
-    was_replica: bool = False
+    replication_id: str = ""
+    offset: int = 0
+    inherited_id: str = ""
+    inherited_offset: int = 0
+    """The replication position of the master or snapshot that its data came from, if known."""
+    started_empty: bool = False
+    """Whether INFO proves that it began without any key."""
+    keys: int = 0
     loaded_keys: int | None = None
     """The keys in the snapshot that it started from; None if it does not say."""
     aof_bytes: int = 0
     """The size of its append-only file at the start, or after the last rewrite."""
+    aof_current_bytes: int = 0
     flushes: int | None = 0
     """Calls of FLUSHALL and FLUSHDB since the start; None if it does not count them."""
     evicted_keys: int = 0
     used_memory: int = 0
     maxmemory: int = 0
+    contents: Contents = Contents()
+
+    def has_started_after(self, time_ms: int) -> bool:
+        """Return whether its uptime shows that it was not running before a time."""
+        return self.started_ms is not None and self.started_ms + UPTIME_ERROR_MS > time_ms
 
 
-class Outage(Struct, frozen=True, kw_only=True):
-    """The time before another server process answered."""
+class Situation(Struct, frozen=True, kw_only=True):
+    """Everything that a decision depends on. It comes from the backup and the server alone."""
 
-    current_ms: int
-    """When the backup was last known to be current."""
-    seen_ms: int
-    """When the previous process last answered."""
-    behind_ms: int = 0
-    """How long the server may have worked since `current_ms`."""
-    is_observed: bool = True
-    """False if it happened before this backup process began."""
-
-
-class Follower:
-    """Follows a server from poll to poll, and records its restarts and failovers.
-
-    Args:
-        stored_ms: When the backup last stored something, before this backup process began.
-    """
-
-    def __init__(self, stored_ms: int) -> None:
-        self._run_id = ""
-        self._is_new = not stored_ms
-        """Whether the backup has not been current yet, and so has nothing that could be stale."""
-        self._polled_ms = stored_ms
-        self._current_ms = stored_ms
-        self._seen_ms = stored_ms
-        self._behind_ms = 0
-        self.outages: list[Outage] = []
-
-    def see(self, now_ms: int, server: ServerFacts | None, *, is_current: bool) -> None:
-        """Record a poll. `server` is None if it did not answer."""
-        if server and self._run_id in ("", server.run_id):
-            self._behind_ms += now_ms - self._polled_ms
-        self._polled_ms = now_ms
-        if server is None:
-            return
-
-        # A process that was running before the last stored write is the one that was backed up.
-        is_newer = 0 < self._seen_ms < server.started_ms + UPTIME_ERROR_MS
-        if server.run_id != self._run_id and (self._run_id or is_newer):
-            outage = Outage(
-                current_ms=self._current_ms,
-                seen_ms=self._seen_ms,
-                behind_ms=self._behind_ms,
-                is_observed=bool(self._run_id),
-            )
-            self.outages = [*self.outages[-MAX_RESTARTS - 1 :], outage]
-        self._run_id = server.run_id
-        self._seen_ms = now_ms
-        self._is_new &= not is_current
-        if is_current or self._is_new:
-            self._current_ms = now_ms
-            self._behind_ms = 0
-
-    def note_suspension(self, duration_ms: int) -> None:
-        """Record that this process, and so the backup, did not run for a while."""
-        self._behind_ms += duration_ms
-
-    def outage_before(self, noticed_ms: int) -> Outage | None:
-        """Return the outage after which the backup noticed a loss; None if it is older than all."""
-        earlier = [outage for outage in self.outages if outage.current_ms <= noticed_ms]
-        return earlier[-1] if earlier else None
+    server: ServerFacts
+    outages: Sequence[Outage]
+    """The last ones, the oldest first. The newest ended with `server`."""
+    losses: Mapping[Loss, Outage]
+    """The open losses that nobody has declined, each with the outage that caused it."""
+    points: Sequence[str] = ()
+    """The restore points before the newest outage, even if it lost no unfinished job."""
+    records: Sequence[AutoRestore] = ()
+    """What was done for earlier server processes."""
+    now_ms: int
 
 
-def cause_of(server: ServerFacts, outage: Outage) -> Literal["restart", "failover"]:
-    """Return why another process answers. One that ran before the outage has taken over."""
-    return "failover" if server.started_ms < outage.seen_ms - UPTIME_ERROR_MS else "restart"
+def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
+    """Return the record of a restore that is `started`, or that is `skipped` with a reason."""
+    server = situation.server
+    outage = situation.outages[-1]
+    losses = situation.losses
+    outages = {outage, *losses.values()}
+    came_back = find_state(situation)
+    restarts_ms = {record.run_id: record.time_ms for record in situation.records}
+    restarts_ms |= {each.run_id: each.answered_ms for each in situation.outages}
+    current_ms = min(each.last_contact.current_ms for each in outages)
+    reason = (
+        deletion_since_start(server)
+        or _find_other_explanation(came_back, server, outage)
+        or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
+    )
+    too_long = [each for each in outages if each.last_contact.unobserved_ms > max_unobserved_ms]
+    record = AutoRestore(
+        run_id=server.run_id,
+        time_ms=situation.now_ms,
+        state="skipped" if reason else "started",
+        cause=find_cause(server, outage),
+        losses=tuple(dict.fromkeys(loss.short_id for loss in losses)),
+        points=tuple(dict.fromkeys((*(loss.point for loss in losses), *situation.points))),
+        queues=tuple(dict.fromkeys(queue for loss in losses for queue in loss.queues)),
+        jobs=sum(loss.jobs or 0 for loss in losses),
+        is_older=came_back == "older",
+        started_empty=server.started_empty and all(loss.came_back != "older" for loss in losses),
+        unobserved_ms=max(each.last_contact.unobserved_ms for each in outages),
+        doubtful_until_ms=max((each.answered_ms for each in too_long), default=0),
+        reason=reason,
+    )
+    for previous in situation.records:
+        if previous.run_id == outage.last_contact.run_id:
+            record = _inherit(record, previous, outage)
+    return record
 
 
-def obstacle(
-    came_back: CameBack,
-    server: ServerFacts,
-    outage: Outage,
-    restarts_ms: Sequence[int],
-    now_ms: int,
-) -> str:
-    """Return why a loss is not restored, as a clause after "because"; empty if it is.
+def _inherit(record: AutoRestore, previous: AutoRestore, outage: Outage) -> AutoRestore:
+    """Carry over what the restore into the previous server process has left undone."""
+    is_interrupted = previous.state == "started"
+    if is_interrupted:
+        points = tuple(dict.fromkeys((*record.points, *previous.points)))
+        started_empty = record.started_empty and previous.started_empty
+        record = replace(record, points=points, started_empty=started_empty, is_resumed=True)
+    # Jobs that it has withheld may be part of the new loss, and must be withheld again.
+    is_recent = outage.last_contact.current_ms - previous.time_ms < BACKED_UP_MS
+    if is_interrupted or (previous.may_have_run and is_recent):
+        record = replace(
+            record,
+            unobserved_ms=max(record.unobserved_ms, previous.unobserved_ms),
+            doubtful_until_ms=max(record.doubtful_until_ms, previous.doubtful_until_ms),
+            started_empty=record.started_empty and previous.started_empty,
+        )
+    return record
 
-    `restarts_ms` are the times of the known restarts and failovers, including this one.
-    """
-    if cause_of(server, outage) == "failover" and not server.was_replica:
-        return "another server answers at this address"
-    if reason := deletion_since_start(server) or _other_explanation(came_back, server):
-        return reason
-    if not outage.is_observed:
-        return "the backup process was not running, so the jobs may have run or been deleted"
-    if outage.behind_ms > MAX_BEHIND_MS:
-        behind = units.lasting(outage.behind_ms / 1000)
-        return f"the backup was up to {behind} behind, so some of the jobs may have run"
-    if now_ms - outage.current_ms > MAX_AGE_MS:
-        age = units.lasting((now_ms - outage.current_ms) / 1000)
-        return f"the backup was last current {age} ago"
+
+def conclude(record: AutoRestore) -> AutoRestore:
+    """Return the record of a finished restore, which is `skipped` if it withheld every job."""
+    if not record.may_have_run:
+        return record
+    if record.doubtful_until_ms:
+        period = units.lasting(record.unobserved_ms / 1000)
+        reason = f"they may have run while the server was not backed up for {period}"
+    else:
+        reason = "it is unknown whether they have run since: their queue has no events to show it"
+    if record.jobs or record.schedulers or record.is_resumed:
+        return replace(record, reason=reason)
+    return replace(record, state="skipped", jobs=record.may_have_run, reason=reason)
+
+
+def find_cause(server: ServerFacts, outage: Outage) -> Literal["restart", "failover"]:
+    """Return why another process answers. A replica that ran before the outage has taken over."""
+    is_new = server.has_started_after(outage.last_contact.answered_ms)
+    return "failover" if server.inherited_id and not is_new else "restart"
+
+
+def find_state(situation: Situation) -> CameBack:
+    """Return whether the server came back empty, or with an older state of its own data."""
+    server = situation.server
+    outage = situation.outages[-1]
+    last = outage.last_contact
+    states = {loss.came_back for loss in situation.losses}
+    newest = {loss.came_back for loss, cause in situation.losses.items() if cause == outage}
+    is_heir = bool(last.replication_id) and server.inherited_id == last.replication_id
+    if "older" in newest or (is_heir and server.inherited_offset < last.offset):
+        return "older"
+    # With no loss of its own, it has all data of a process whose restore was not finished.
+    if not newest and situation.losses and "" not in states and not server.started_empty:
+        is_ours = is_heir or server.contents.has_restored_jobs or "older" in states
+        return "older" if is_ours else "empty"
+    # It has all that the old process wrote until the last contact, so a client deleted the jobs.
+    if "" in states or (is_heir and not server.loaded_keys):
+        return ""
+    return "older" if _has_only_idle_bull_queues(server) else "empty"
+
+
+def _has_only_idle_bull_queues(server: ServerFacts) -> bool:
+    """Bull's idle queues have nothing to recognize them by, but also no data to mix with."""
+    contents = server.contents
+    is_small = 0 < (server.loaded_keys or 0) <= KEYS_OF_IDLE_QUEUE * contents.queues
+    return is_small and not (contents.has_older_data or contents.has_other_keys)
+
+
+def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> str:
+    """Return why it is too late or too risky to restore, as a clause after "because"."""
+    if now_ms - current_ms > MAX_AGE_MS:
+        return f"the backup was last current {units.lasting((now_ms - current_ms) / 1000)} ago"
     restarts = sum(now_ms - time_ms <= RESTARTS_MS for time_ms in restarts_ms)
     if restarts > MAX_RESTARTS:
         return f"the server restarted {restarts} times in {units.lasting(RESTARTS_MS / 1000)}"
@@ -164,12 +229,33 @@ def deletion_since_start(server: ServerFacts) -> str:
     return ""
 
 
-def _other_explanation(came_back: CameBack, server: ServerFacts) -> str:
+def _is_stranger(came_back: CameBack, server: ServerFacts, outage: Outage) -> bool:
+    """Return whether a server was in use elsewhere before it got this address."""
+    last_ms = outage.last_contact.answered_ms
+    if server.has_started_after(last_ms):
+        return False
+    is_old = server.started_ms is not None and server.started_ms < last_ms - MAX_OVERLAP_MS
+    if is_old and not server.inherited_id:
+        return True
+    return came_back != "older" and server.contents.has_older_data
+
+
+def _find_other_explanation(came_back: CameBack, server: ServerFacts, outage: Outage) -> str:
+    """Return what else than a restart may explain the loss, as a clause after "because"."""
     if not came_back:
         return "a client may have deleted them, or this may be another server"
-    if came_back == "older":
-        return ""
-    if server.loaded_keys or server.aof_bytes > EMPTY_AOF_BYTES:
+    if came_back == "empty" and (reason := _doubt_empty_start(server, outage)):
+        return reason
+    if _is_stranger(came_back, server, outage):
+        return "another server answers at this address"
+    return ""
+
+
+def _doubt_empty_start(server: ServerFacts, outage: Outage) -> str:
+    # A deletion that nobody observed is in the part of the file that was appended.
+    is_unobserved = outage.last_contact.unobserved_ms > 0
+    aof_bytes = max(server.aof_bytes, server.aof_current_bytes if is_unobserved else 0)
+    if server.loaded_keys or aof_bytes > EMPTY_AOF_BYTES:
         return (
             "the server started with data. A client may have deleted the jobs since, or this may "
             "be another server"
@@ -179,15 +265,15 @@ def _other_explanation(came_back: CameBack, server: ServerFacts) -> str:
     return ""
 
 
-def later_deletion(server: ServerFacts, newest_job_ms: int) -> str:
-    """Return why a restart cannot have lost the jobs, like `obstacle`."""
-    if newest_job_ms > server.started_ms + CLOCK_ERROR_MS:
+def later_deletion(outage: Outage, newest_job_ms: int) -> str:
+    """Return why a restart cannot have lost the jobs; empty if it can."""
+    if newest_job_ms > outage.answered_ms + CLOCK_ERROR_MS:
         return "some of them were added after the restart, so a client has deleted them"
     return ""
 
 
 def lack_of_memory(server: ServerFacts, file_bytes: int) -> str:
-    """Return why the jobs of an export file do not fit, like `obstacle`."""
+    """Return why the jobs of an export file do not fit; empty if they do."""
     needed = MEMORY_PER_BYTE * file_bytes
     if (
         not server.maxmemory

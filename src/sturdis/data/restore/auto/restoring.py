@@ -1,32 +1,44 @@
 """Restores the losses of one restart into the live server, without pausing or asking."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from sturdis.access.bullmq import restore_file, scripts
-from sturdis.access.bullmq.export_format import JobLine
-from sturdis.access.bullmq.restore import plan as planning
-from sturdis.access.bullmq.restore import targets
 from sturdis.access.bullmq.rules import Policy
+from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
 from sturdis.access.reach.reached import Reached
 from sturdis.access.redis.client import Link
 from sturdis.data.archive import blocked
 from sturdis.data.archive.interface import Backup, Loss
-from sturdis.data.restore.auto import decision
+from sturdis.data.archive.restores import Outage
+from sturdis.data.restore.auto import decision, files
 from sturdis.data.restore.auto import server as live
-from sturdis.data.restore.plan import Latest
+from sturdis.data.restore.auto.decision import ServerFacts
+from sturdis.data.restore.auto.jobs import Doubts
+from sturdis.data.restore.plan import Latest, parse_moment
 from sturdis.data.restore.queues import by_loss
-from sturdis.data.restore.queues.outcomes import Found, Options, Request
+from sturdis.data.restore.queues.outcomes import Options, Outcome, Request
 from sturdis.data.restore.queues.run import note_restored, source_of
 from sturdis.errors import TargetError
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.bullmq.queues import FINISHED
+from sturdis.model.bullmq.queues import FINISHED, Queue
 from sturdis.queues import restore
 
 OPTIONS = Options(Policy(rerun_active=True), pause=False)
+
+PROGRESS_MS = 5_000
+
+
+class Progress(Struct, frozen=True):
+    """Notice of how far a long restore has come. Both counts include finished jobs."""
+
+    restored: int
+    total: int
+    """0 while the jobs are being read from the backup."""
 
 
 class Restoring:
@@ -37,36 +49,64 @@ class Restoring:
         request: The backup's address, and the binary for its temporary Redis server.
         server: The server that lacks them.
         checkpoint: Called between two steps; raises to cancel.
+        report: Called every few seconds.
     """
 
     def __init__(
-        self, backup: Backup, request: Request, server: Reached, checkpoint: Callable[[], None]
+        self,
+        backup: Backup,
+        request: Request,
+        server: Reached,
+        checkpoint: Callable[[], None],
+        report: Callable[[Progress], None],
     ) -> None:
         self._backup = backup
         self._request = replace(request, options=OPTIONS, sentinels=server.sentinels)
         self._source = source_of(backup, request.store)
-        self._server = server
+        # Replication mode backs up every database, whichever the address names.
+        self._server = server.without_db() if backup.kind == "stream" else server
         self._checkpoint = checkpoint
+        self._report = report
+        self._reported_ms = clock.now_ms()
 
-    def run(self, losses: Sequence[Loss], started: AutoRestore) -> AutoRestore:
-        """Restore the losses, and return the record of the result.
+    def run(self, losses: Sequence[Loss], started: AutoRestore, outage: Outage) -> AutoRestore:
+        """Restore the losses and the other `points` of a record, and return the result.
 
         Raises:
             SturdisError: As for a restore of queues.
         """
         record = replace(started, state="restored", jobs=0)
-        with self._server.link() as link, scripts.allowed(link, "cannot read the queues"):
-            for loss in losses:
-                with temporary_folder("auto-restore") as folder:
-                    path = folder / "lost.jsonl"
-                    request = by_loss.request_for(loss, self._request)
-                    found = self._source.find(request, link, path, lambda _step: self._checkpoint())
-                    if not found.outcomes:
-                        continue
-                    if reason := self._obstacle(link, path, started):
-                        return replace(started, state="failed", reason=reason)
-                    record = self._write(link, path, found, record)
-        return record
+        with (
+            self._server.link() as link,
+            scripts.allowed(link, "cannot read the queues"),
+            temporary_folder("auto-restore") as folder,
+        ):
+            splits = []
+            for number, (request, is_open) in enumerate(self._build_requests(losses, started)):
+                path = folder / f"{number}.jsonl"
+                found = self._source.find(request, link, path, lambda _step: self._advance(0, 0))
+                if not found.outcomes:
+                    continue
+                doubts = _collect_doubts(started, found.outcomes, link.address.named_db)
+                split = files.split(path, doubts, with_unfinished=is_open)
+                if reason := _find_obstacle(_read_facts(link, started), outage, split):
+                    return replace(started, state="failed", reason=reason)
+                before = record.jobs + record.finished
+                record = self._write(link, split.urgent, record, before + split.jobs)
+                note_restored(link, found.outcomes)
+                record = replace(
+                    record,
+                    may_have_run=record.may_have_run + split.withheld,
+                    left_out=record.left_out
+                    + sum(queue.jobs["reused"] for queue in found.outcomes),
+                    queues=record.queues or tuple(outcome.queue for outcome in found.outcomes),
+                )
+                splits.append(split)
+            total = sum(split.jobs for split in splits)
+            for split in splits:
+                record = self._write(link, split.history, record, total)
+            _read_facts(link, started)  # a proxy may have kept the connection through a restart
+        return decision.conclude(record)
 
     def check(self, record: AutoRestore) -> blocked.Checked:
         """Find and record the parents and schedulers that a finished restore has left stuck."""
@@ -75,50 +115,79 @@ class Restoring:
             blocked.record(self._backup.store, link, checked)
         return checked
 
-    @staticmethod
-    def _obstacle(link: Link, path: Path, started: AutoRestore) -> str:
-        """Check the server again, since finding the jobs has taken some time."""
-        facts = live.facts(link, with_flushes=True)
-        if facts is None or facts.run_id != started.run_id:
-            raise TargetError(
-                "target.unreachable",
-                "the server restarted again",
-                why="its run_id changed while the lost jobs were read from the backup",
-                do="check the server's log",
-            )
-        if started.cause == "restart" and (
-            reason := decision.later_deletion(facts, _newest_ms(path))
-        ):
-            return reason
-        size = path.stat().st_size
-        return decision.deletion_since_start(facts) or decision.lack_of_memory(facts, size)
+    def _build_requests(
+        self, losses: Sequence[Loss], started: AutoRestore
+    ) -> Iterator[tuple[Request, bool]]:
+        """Yield a request for each restore point, and whether its loss is open."""
+        request = replace(self._request, started_empty=started.started_empty)
+        # The newest first: restored jobs go to the front, so the oldest then run first.
+        by_point = {loss.point: loss for loss in sorted(losses, key=lambda loss: -loss.time_ms)}
+        for loss in by_point.values():
+            yield by_loss.request_for(loss, request), True
+        # A loss closes once its unfinished jobs are back, although finished ones may be missing.
+        options = replace(OPTIONS, again=True)
+        for point in started.points:
+            if point not in by_point:
+                wanted = parse_moment(point)
+                yield replace(request, wanted=wanted, only=True, options=options), False
 
-    def _write(self, link: Link, path: Path, found: Found, before: AutoRestore) -> AutoRestore:
+    def _write(self, link: Link, path: Path, before: AutoRestore, total: int) -> AutoRestore:
+        if not path.stat().st_size:
+            return before
+        done = before.jobs + before.finished
         saved = restore_file.read(path)
-        plan = planning.plan(link, path, saved, targets.Options())
-        result = restore.restore(link, path, saved, lambda _jobs: self._checkpoint())
-        note_restored(link, found.outcomes)
-        by_state = [(state, jobs) for (_queue, state), jobs in plan.jobs.items()]
-        finished = sum(jobs for state, jobs in by_state if state in FINISHED)
-        reused = sum(outcome.jobs["reused"] for outcome in found.outcomes)
+        result = restore.restore(link, path, saved, lambda jobs: self._advance(done + jobs, total))
+        finished = sum(result.by_state[state] for state in FINISHED)
         skipped = len(result.conflicts) + len(result.duplicates) + result.in_flows
         return replace(
             before,
-            jobs=before.jobs + max(0, result.back - finished),
+            jobs=before.jobs + result.back - finished,
+            finished=before.finished + finished,
             schedulers=before.schedulers + result.schedulers,
-            were_active=before.were_active
-            + sum(jobs for state, jobs in by_state if state == "active"),
+            were_active=before.were_active + result.by_state["active"],
             new_ids=before.new_ids + len(result.renamed),
-            left_out=before.left_out + reused + skipped,
-            paused=(*before.paused, *plan.pauses),
+            left_out=before.left_out + skipped,
+            paused=(*before.paused, *result.paused),
         )
 
+    def _advance(self, restored: int, total: int) -> None:
+        self._checkpoint()
+        if clock.now_ms() - self._reported_ms >= PROGRESS_MS:
+            self._reported_ms = clock.now_ms()
+            self._report(Progress(restored, total))
 
-def _newest_ms(path: Path) -> int:
-    """Return when the newest job of a file was added."""
-    jobs = (line for _offset, line in restore_file.lines(path) if isinstance(line, JobLine))
-    timestamps = (job.fields["timestamp"] for job in jobs)
-    return max((int(text) for text in timestamps if text.isdecimal()), default=0)
+
+def _collect_doubts(record: AutoRestore, outcomes: Sequence[Outcome], db: int | None) -> Doubts:
+    untraced = {
+        Queue(outcome.queue.prefix, outcome.queue.name, outcome.queue.db or db or None): {*jobs}
+        for outcome in outcomes
+        if outcome.is_untraced and (jobs := outcome.examples.get("unknown"))
+    }
+    # A server that started empty cannot have run any of the old jobs.
+    return Doubts(record.doubtful_until_ms, {} if record.started_empty else untraced)
+
+
+def _read_facts(link: Link, started: AutoRestore) -> ServerFacts:
+    """Return the facts of the server, unless it is no longer the process that is restored."""
+    facts = live.facts(link, with_flushes=True)
+    if facts is None or facts.run_id != started.run_id:
+        raise TargetError(
+            "target.unreachable",
+            "the server restarted again",
+            why="its run_id changed during the restore",
+            do="check the server's log",
+        )
+    return facts
+
+
+def _find_obstacle(server: ServerFacts, outage: Outage, split: files.Split) -> str:
+    """Check the server again, since finding the jobs has taken some time."""
+    size = split.urgent.stat().st_size + split.history.stat().st_size
+    return (
+        decision.later_deletion(outage, split.newest_ms)
+        or decision.deletion_since_start(server)
+        or decision.lack_of_memory(server, size)
+    )
 
 
 def request(address: str, program: str | None) -> Request:

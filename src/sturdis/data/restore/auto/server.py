@@ -1,17 +1,21 @@
 """Reads from the server what an automatic restore depends on."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from sturdis.access.bullmq import discovery, scripts
 from sturdis.access.bullmq.restore.destination import Destination
 from sturdis.access.local import clock
 from sturdis.access.reach.reached import Reached
-from sturdis.access.redis import client
-from sturdis.access.redis.client import Link
+from sturdis.access.redis import client, keyspace
+from sturdis.access.redis.client import Link, RefusedError
 from sturdis.access.redis.masters import Masters
-from sturdis.data.restore.auto.decision import ServerFacts
-from sturdis.errors import TargetError, UsageError
+from sturdis.data.archive import rollbacks
+from sturdis.data.archive.losses import MARKS
+from sturdis.data.archive.restores import Outage
+from sturdis.data.restore.auto.decision import UPTIME_ERROR_MS, Contents, ServerFacts
+from sturdis.errors import SturdisError, TargetError, UsageError
 from sturdis.model import replies
+from sturdis.model.bullmq.layout import SCHEDULED, Owners
 from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import Unseen
 
@@ -25,20 +29,34 @@ PERMISSIONS = (
 )
 """What a restore needs in addition to the permissions of a backup."""
 
+MAX_UPTIME_SECONDS = 15 * 365 * 86_400
+"""Some proxies report the Unix time as their uptime."""
+
+SAMPLED_KEYS = 1_000
+
 
 def facts(link: Link, *, with_flushes: bool = False) -> ServerFacts | None:
     """Return what INFO says about a server process; None if that does not identify it."""
     info = client.info(link)
-    if isinstance(info, Unseen) or not (info.get("run_id") and "uptime_in_seconds" in info):
+    if isinstance(info, Unseen) or not info.get("run_id"):
         return None
     loaded = info.get("rdb_last_load_keys_loaded", "")
+    uptime = info.get("uptime_in_seconds", "")
+    is_plausible = uptime.isdecimal() and int(uptime) < MAX_UPTIME_SECONDS
+    inherited_id = info.get("master_replid2", "")
     return ServerFacts(
         run_id=info["run_id"],
-        started_ms=clock.now_ms() - 1000 * replies.number(info, "uptime_in_seconds"),
+        started_ms=clock.now_ms() - 1000 * int(uptime) if is_plausible else None,
         is_ready=info.get("loading", "0") == "0" and info.get("role", "master") == "master",
-        was_replica=bool(info.get("master_replid2", "").strip("0")),
+        replication_id=info.get("master_replid", ""),
+        offset=replies.number(info, "master_repl_offset"),
+        inherited_id=inherited_id if inherited_id.strip("0") else "",
+        inherited_offset=replies.number(info, "second_repl_offset") - 1,
+        started_empty=rollbacks.has_started_empty(info),
+        keys=replies.key_count(info) or 0,
         loaded_keys=int(loaded) if loaded.isdecimal() else None,
         aof_bytes=replies.number(info, "aof_base_size"),
+        aof_current_bytes=replies.number(info, "aof_current_size"),
         flushes=_flushes(link) if with_flushes else None,
         evicted_keys=replies.number(info, "evicted_keys"),
         used_memory=replies.counted_memory(info),
@@ -51,6 +69,71 @@ def _flushes(link: Link) -> int | None:
     if isinstance(calls, Mapping) and calls:
         return replies.calls(calls, "flushall", "flushdb")
     return None
+
+
+def is_loading(server: Reached) -> bool:
+    """Return whether a server is still loading its data."""
+    with server.link() as link:
+        info = client.info(link)
+    return not isinstance(info, Unseen) and info.get("loading") == "1"
+
+
+def is_running(server: Reached, run_id: str) -> bool:
+    """Return whether a server process still answers."""
+    try:
+        with server.link() as link:
+            process = facts(link)
+    except SturdisError:
+        return False
+    return process is not None and process.run_id == run_id
+
+
+def sample_contents(link: Link, outage: Outage) -> Contents:
+    """Look for data that the application cannot have written since an outage began."""
+    since_ms = outage.last_contact.answered_ms - UPTIME_ERROR_MS
+    has_older_data = False
+    try:
+        with Masters(link) as masters:
+            snapshots, _coverage = discovery.find(masters)
+            queues = [snapshot.queue for snapshot in snapshots]
+            marks = masters.ask({queue: [("EXISTS", queue.key(MARKS))] for queue in queues})
+        owners = Owners(queues)
+        has_other_keys = not all(snapshot.is_of_bull for snapshot in snapshots)
+        for db in [None] if link.is_of_db else keyspace.databases(link):
+            with keyspace.selected(link, db):
+                (page,) = client.ask(link, [("SCAN", 0, "COUNT", SAMPLED_KEYS)])
+                located = {
+                    key: owners.locate(key) for key in replies.strings(replies.array(page)[1])
+                }
+                others = [key for key, place in located.items() if place is None]
+                # A new instance of the application may have registered its schedulers early.
+                jobs = [
+                    key
+                    for key, place in located.items()
+                    if place and not place[1].startswith(SCHEDULED)
+                ]
+                has_other_keys |= bool(others)
+                has_older_data |= _has_older_job(link, jobs, since_ms)
+                has_older_data |= _has_older_key(link, others, since_ms)
+    except RefusedError:
+        return Contents()
+    has_restored_jobs = any(exists == 1 for (exists,) in marks.values())
+    return Contents(has_older_data, has_other_keys, len(queues), has_restored_jobs)
+
+
+def _has_older_job(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
+    timestamps = link.call_all([("HGET", key, "timestamp") for key in keys])
+    return any(
+        isinstance(text, bytes) and text.isdigit() and int(text) < time_ms for text in timestamps
+    )
+
+
+def _has_older_key(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
+    """Return whether a key was last used before a time, or the server does not say when."""
+    idle_times = link.call_all([("OBJECT", "IDLETIME", key) for key in keys])
+    age_seconds = (clock.now_ms() - time_ms) / 1000
+    existing = (seconds for seconds in idle_times if seconds is not None)
+    return any(not isinstance(seconds, int) or seconds > age_seconds for seconds in existing)
 
 
 def require_usable(server: Reached) -> None:
@@ -83,6 +166,6 @@ def require_usable(server: Reached) -> None:
         raise UsageError(
             "usage",
             "--auto-restore cannot detect restarts of this server",
-            why="its INFO does not include run_id and uptime_in_seconds",
+            why="its INFO does not include run_id",
             do="remove --auto-restore",
         )

@@ -33,7 +33,9 @@ def unsent(
 def _finding(record: AutoRestore, commands: Commands) -> Diagnosis:
     evidence = f"the backup process {record.summary}"
     since = record.time_ms / 1000
-    if record.state != "restored":
+    if record.may_have_run:
+        evidence = " ".join((f"{capitalized(evidence)}.", *record.details))
+    if record.needs_person:
         return Diagnosis(
             NOT_RESTORED,
             Severity.CRITICAL,

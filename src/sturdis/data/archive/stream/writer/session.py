@@ -143,7 +143,13 @@ class Session:
             server.acknowledge(self.position.offset)
             archiver.known, archiver.stored = self.position.chain, self.position
             archiver.well(
-                Followed(server.server, is_full_resync, self.position.time_ms, self.position.chain)
+                Followed(
+                    server.server,
+                    is_full_resync,
+                    self.position.time_ms,
+                    self.position.chain,
+                    server.info.get("run_id", ""),
+                )
             )
             pending = Pending(self.position.offset, self.position.db)
             sampled = min(LOOK_SECONDS, archiver.every / 4)

@@ -1,0 +1,86 @@
+"""Splits the file of a loss, so that the jobs which workers are waiting for are restored first."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from sturdis.access.bullmq import export_format, restore_file
+from sturdis.access.bullmq.export_file import OTHER_TMPDIR, reported
+from sturdis.access.bullmq.export_format import ORPHANED, JobLine, QueueLine, QueuePart
+from sturdis.access.bullmq.restore.conflicts import key_of
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.data.archive.rollbacks import identify_job
+from sturdis.data.restore.auto import jobs
+from sturdis.data.restore.queues.pauses import PAUSE_WITH_LIST
+from sturdis.model.bullmq.queues import FINISHED, Queue
+
+
+class Split(Struct):
+    """The files to restore, and what was learned while they were written."""
+
+    urgent: Path
+    """Settings, schedulers, unfinished jobs and flows."""
+    history: Path
+    """The other completed and failed jobs."""
+    jobs: int = 0
+    """The jobs in both files."""
+    withheld: int = 0
+    """The unfinished jobs that are in neither, since they may have run."""
+    newest_ms: int = 0
+    """When the newest lost job was added."""
+
+
+def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
+    """Write the two files next to `source`.
+
+    Raises:
+        OutputError: `output.file`.
+    """
+    result = Split(source.with_suffix(".urgent"), source.with_suffix(".history"))
+
+    def read_lines() -> Iterator[QueuePart]:
+        return (line for _offset, line in restore_file.lines(source))
+
+    withheld = jobs.select_withheld(read_lines, doubts) if with_unfinished else set()
+    last_ids: dict[Queue, int] = {}
+    with (
+        reported(result.urgent, "nothing was restored", OTHER_TMPDIR),
+        source.open("rb") as lines,
+        result.urgent.open("wb") as urgent,
+        result.history.open("wb") as history,
+    ):
+        for content in lines:
+            line = export_format.decode(content, source.name)
+            if isinstance(line, JobLine):
+                number, timestamp = identify_job(line)
+                queue = queue_of(line)
+                last_ids[queue] = max(last_ids.get(queue, 0), number)
+                result.newest_ms = max(result.newest_ms, timestamp)
+                if jobs.is_history(line):
+                    history.write(content)
+                    result.jobs += 1
+                elif withheld and key_of(line) in withheld:
+                    result.withheld += _counts_as_lost(line)
+                elif with_unfinished:
+                    urgent.write(content)
+                    result.jobs += 1
+            elif isinstance(line, QueueLine):
+                # New jobs must not take the IDs of those that are restored later.
+                last_id = max(line.last_id, last_ids.get(queue_of(line), 0))
+                urgent.write(export_format.encode(replace(line, last_id=last_id)))
+                history.write(export_format.encode(_strip_settings(line)))
+            elif with_unfinished and isinstance(line, QueuePart):
+                urgent.write(content)
+    return result
+
+
+def _counts_as_lost(job: JobLine) -> bool:
+    """Count as the list of losses does, where a scheduler stands for all of its jobs."""
+    return job.state not in (*FINISHED, ORPHANED) and not job.id.startswith("repeat:")
+
+
+def _strip_settings(line: QueueLine) -> QueueLine:
+    """Keep only a version: a paused queue requires one, though finished jobs do not need it."""
+    return replace(line, settings={}, is_paused=False, major=line.major or PAUSE_WITH_LIST)

@@ -1,0 +1,79 @@
+"""Decides for each lost job whether it may have run, in which case a person must restore it."""
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from msgspec import Struct
+
+from sturdis.access.bullmq.export_format import (
+    ORPHANED,
+    JobLine,
+    QueueLine,
+    QueuePart,
+    SchedulerLine,
+    to_bytes,
+)
+from sturdis.access.bullmq.restore.conflicts import Conflict, JobKey, flow_members
+from sturdis.access.bullmq.restore_file import queue_of
+from sturdis.model.bullmq import layout
+from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED, Queue
+
+WORKER_CLOCK_ERROR_MS = 2_000
+"""Workers decide by their own clocks whether a job is due."""
+
+
+class Doubts(Struct, frozen=True):
+    """Where lost jobs may have run without the backup seeing it."""
+
+    until_ms: int = 0
+    """The end of an unobserved period that was longer than allowed; 0 if there was none."""
+    untraced: Mapping[Queue, Collection[str]] = {}
+    """The jobs that the new server may have come back with, and run without leaving an event."""
+
+
+def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
+    """Return whether a worker can have taken a job, apart from what its flow did."""
+    if job.state in (*FINISHED, ORPHANED, "waiting-children"):
+        return False
+    if job.id in doubts.untraced.get(queue_of(job), ()):
+        return True
+    if not doubts.until_ms:
+        return False
+    # A pause does not stop the jobs that are running.
+    if is_paused and job.state != "active":
+        return False
+    if job.state == "delayed":
+        return float(job.place) / DELAY_UNIT <= doubts.until_ms + WORKER_CLOCK_ERROR_MS
+    return True
+
+
+def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubts) -> set[JobKey]:
+    """Return the jobs of an export that are not restored automatically."""
+    if not (doubts.until_ms or doubts.untraced):
+        return set()
+    paused: set[Queue] = set()
+    next_jobs: set[tuple[Queue, bytes]] = set()
+    for line in read_lines():
+        if isinstance(line, QueueLine) and line.is_paused:
+            paused.add(queue_of(line))
+        elif isinstance(line, SchedulerLine):
+            ids = layout.next_job_ids(to_bytes(line.id), int(float(line.next)))
+            next_jobs.update((queue_of(line), job_id) for job_id in ids)
+
+    def read_jobs() -> Iterable[JobLine]:
+        return (line for line in read_lines() if isinstance(line, JobLine))
+
+    doubtful = [
+        Conflict.of(job)
+        for job in read_jobs()
+        if may_have_run(job, doubts, is_paused=queue_of(job) in paused)
+        # A scheduler never fires again without its next job, so one run may be repeated.
+        and (queue_of(job), to_bytes(job.id)) not in next_jobs
+    ]
+    # Half a flow cannot finish: a parent needs its children, and a child its parent.
+    return {job.key for job in doubtful} | flow_members(doubtful, read_jobs())
+
+
+def is_history(job: JobLine) -> bool:
+    """Return whether a job has finished and is in no flow, so that nothing waits for it."""
+    has_children = job.dependencies or job.processed or job.failed or job.unsuccessful
+    return job.state in FINISHED and not has_children and "parentKey" not in job.fields

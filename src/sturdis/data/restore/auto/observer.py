@@ -1,0 +1,119 @@
+"""Polls the server, and keeps the timeline in the backup for the next backup process."""
+
+import dataclasses
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Event
+
+from sturdis.access.local import clock
+from sturdis.access.reach import failover
+from sturdis.access.reach.reached import Reached
+from sturdis.access.redis.client import Link
+from sturdis.data.archive import restores
+from sturdis.data.archive.kinds import open_backup
+from sturdis.data.archive.restores import Timeline
+from sturdis.data.archive.stores.opening import open_store
+from sturdis.data.restore.auto import decision, timeline
+from sturdis.data.restore.auto import server as live
+from sturdis.errors import SturdisError, suppress_codes
+
+POLL_SECONDS = 2.0
+
+SUSPENDED_MS = 5_000
+"""A pause between two polls that is longer than this was not planned."""
+
+SAVE_MS = 60_000
+"""The interval for storing a timeline in which nothing has happened."""
+
+SAVE_CHECK_SECONDS = 0.25
+
+
+class Observer:
+    """Follows the restarts of a server. Other threads may read its attributes.
+
+    Args:
+        server: The server that is backed up.
+        address: The backup's location.
+        on_new_process: Called when a server process answers for the first time, or again.
+
+    Raises:
+        ArchiveError: `archive.store`.
+    """
+
+    def __init__(self, server: Reached, address: str, on_new_process: Callable[[], None]) -> None:
+        self.server = server
+        self.facts: decision.ServerFacts | None = None
+        """The server process at the last poll; None if it did not answer."""
+        self.is_attached = False
+        """Whether this process writes the backup. Until then, it may be waiting for another."""
+        self._on_new_process = on_new_process
+        self._store = open_store(address)
+        self._link: Link | None = None
+        last_write_ms = find_last_write_ms(address)
+        self.is_current = not last_write_ms
+        """Whether the backup is keeping up. A new one has nothing that could be stale."""
+        stored = restores.load_timeline(self._store) if last_write_ms else None
+        self.timeline = timeline.resume(stored, last_write_ms, clock.now_ms())
+
+    def keep_polling(self, stop: Event) -> None:
+        """Poll until `stop` is set."""
+        while not stop.wait(POLL_SECONDS if self.facts else POLL_SECONDS / 4):
+            if clock.now_ms() - self.timeline.polled_ms > SUSPENDED_MS:
+                self.timeline = timeline.skip_to(self.timeline, clock.now_ms())
+            self.poll()
+        self._disconnect()
+
+    def poll(self) -> None:
+        """Ask the server who it is."""
+        is_current = self.is_current
+        try:
+            if self._link is None:
+                address = failover.current_address(self.server)
+                self.server = dataclasses.replace(self.server, address=address)
+                self._link = Link(address)
+            facts = live.facts(self._link)
+        except SturdisError:
+            facts = None
+        if facts is None or not facts.is_ready:
+            facts = None
+            self._disconnect()
+        self.timeline = timeline.record_poll(
+            self.timeline, clock.now_ms(), facts, is_current=is_current
+        )
+        is_new = facts and (self.facts is None or self.facts.run_id != facts.run_id)
+        self.facts = facts
+        if is_new:
+            self._on_new_process()
+
+    def keep_saving(self, stop: Event) -> None:
+        """Store the timeline until `stop` is set. A slow bucket must not delay the polls."""
+        saved = Timeline()
+        is_last = False
+        while not is_last:
+            is_last = stop.wait(SAVE_CHECK_SECONDS)
+            current = self.timeline
+            if self.is_attached and (is_last or _is_outdated(saved, current)):
+                # The backup process reports a failing store, and an old record only adds doubt.
+                with suppress(SturdisError):
+                    restores.save_timeline(self._store, current)
+                saved = current
+
+    def _disconnect(self) -> None:
+        if self._link is not None:
+            self._link.close()
+        self._link = None
+
+
+def _is_outdated(saved: Timeline, current: Timeline) -> bool:
+    return (
+        saved.contact.run_id != current.contact.run_id
+        or saved.is_current != current.is_current
+        or current.polled_ms - saved.polled_ms >= SAVE_MS
+    )
+
+
+def find_last_write_ms(address: str) -> int:
+    """Return when a backup last stored something; 0 if it is new."""
+    with suppress_codes("archive.none"):
+        return open_backup(address).last_stored_ms()
+    return 0

@@ -1,0 +1,76 @@
+"""Turns polls of a server into a record of its restarts, and of the time that nobody observed.
+
+A server that does not answer a poll counts as stopped. Time is unobserved if the server answers
+while the backup is behind, or if no backup process is polling.
+"""
+
+from msgspec.structs import replace
+
+from sturdis.data.archive.restores import Contact, Outage, Timeline
+from sturdis.data.restore.auto.decision import MAX_RESTARTS, ServerFacts
+
+
+def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline:
+    """Return the timeline with which a backup process begins.
+
+    Args:
+        stored: What an earlier process has stored, if any has.
+        last_write_ms: When the backup last stored data; 0 if it is new.
+        now_ms: The present.
+    """
+    if not last_write_ms:
+        return Timeline(polled_ms=now_ms)
+    timeline = stored or Timeline()
+    contact = timeline.contact
+    # The record is written only now and then, so the backup's data may be more recent.
+    if timeline.is_current and timeline.polled_ms < last_write_ms:
+        contact = replace(contact, current_ms=last_write_ms, answered_ms=last_write_ms)
+        timeline = replace(timeline, contact=contact, polled_ms=last_write_ms)
+    return skip_to(timeline, now_ms)
+
+
+def skip_to(timeline: Timeline, now_ms: int) -> Timeline:
+    """Record that no backup process has run since the last poll."""
+    # If the clock of another machine was ahead, its error must not shorten the period.
+    unobserved_ms = timeline.contact.unobserved_ms + abs(now_ms - timeline.polled_ms)
+    contact = replace(timeline.contact, unobserved_ms=unobserved_ms)
+    return replace(timeline, contact=contact, polled_ms=now_ms)
+
+
+def record_poll(
+    timeline: Timeline, now_ms: int, server: ServerFacts | None, *, is_current: bool
+) -> Timeline:
+    """Record a poll. `server` is None if it did not answer, and `is_current` is of the backup."""
+    if server is None:
+        return replace(timeline, polled_ms=now_ms)
+    last = timeline.contact
+    outages = timeline.outages
+    unobserved_ms = last.unobserved_ms
+    if _is_another_process(server, last):
+        outage = Outage(last_contact=last, run_id=server.run_id, answered_ms=now_ms)
+        outages = (*outages[-MAX_RESTARTS - 1 :], outage)
+    else:
+        unobserved_ms += now_ms - timeline.polled_ms
+    contact = Contact(
+        run_id=server.run_id,
+        answered_ms=now_ms,
+        current_ms=now_ms if is_current else last.current_ms,
+        unobserved_ms=0 if is_current else unobserved_ms,
+        replication_id=server.replication_id,
+        offset=server.offset,
+        keys=server.keys,
+    )
+    return Timeline(polled_ms=now_ms, contact=contact, outages=outages)
+
+
+def _is_another_process(server: ServerFacts, last: Contact) -> bool:
+    if last.run_id:
+        return server.run_id != last.run_id
+    # The backup has run without --auto-restore so far, so only the uptime can show a restart.
+    return bool(last.answered_ms) and server.has_started_after(last.answered_ms)
+
+
+def find_outage(timeline: Timeline, noticed_ms: int) -> Outage | None:
+    """Return the outage after which the backup noticed a loss; None if it is older than all."""
+    earlier = [outage for outage in timeline.outages if outage.last_contact.current_ms < noticed_ms]
+    return earlier[-1] if earlier else None
