@@ -17,7 +17,7 @@ from tests.support.archives import archiving as archiving_in_thread
 from tests.support.counting_store import CountingStore, folder_listings
 from tests.support.servers import wait_until
 
-from bench import archive, bare
+from bench import archive, archive_requests, bare
 from bench.figures import at_most
 from bench.startup import STURDIS
 from bench.throughput import bullmq, has_bullmq
@@ -69,7 +69,7 @@ def run() -> bool:
         print("archive: no server on this machine")
         return True
     kept = [exports(server, jobs) for jobs in JOBS]
-    return all([*kept, searches(server), listings(server)])
+    return all([*kept, searches(server), listings(server), archive_requests.run()])
 
 
 def counted(link: Link) -> int:

@@ -222,10 +222,7 @@ def test_the_table_of_costs_is_what_the_archiver_estimates():
     }
     rows = []
     for name, estimate in estimates.items():
-        commands, requests, uploads = map(astuple, astuple(estimate))
-        of_store = (0.4 * total + 4.6 * puts for total, puts in zip(requests, uploads, strict=True))
-        a_day = (*of_store, *(2 * number for number in commands))
-        rows.append(
-            f"| {name} | " + " | ".join(f"${30 * price / 1e6:.2f}" for price in a_day) + " |"
-        )
+        prices = [load.monthly_dollars for load in (estimate.idle, estimate.steady, estimate.busy)]
+        prices += [30 * 2 * commands / 1e6 for commands in astuple(estimate.commands)]
+        rows.append(f"| {name} | " + " | ".join(f"${price:.2f}" for price in prices) + " |")
     assert "\n".join(rows) in (tiers.ROOT / "docs/backup-reference.md").read_text(), "\n".join(rows)

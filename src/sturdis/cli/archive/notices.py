@@ -15,7 +15,7 @@ from sturdis.data.archive.notices import Notice
 from sturdis.text import units
 
 if TYPE_CHECKING:
-    from sturdis.data.archive.cost import Estimate
+    from sturdis.data.archive.cost import Estimate, Requests
 
 EVENTS: Mapping[type[Notice], str] = {
     notices.Unguarded: "archive-unguarded",
@@ -70,24 +70,34 @@ def printing(
 
 def cost_values(estimate: "Estimate") -> dict[str, object]:
     """Return what a backup sends in a day, for JSON."""
-    return {f"{name}_a_day": cost for name, cost in to_builtins(estimate).items()}
+    from sturdis.data.archive.cost import round_count
+
+    loads = {"idle": estimate.idle, "steady": estimate.steady, "busy": estimate.busy}
+    return {
+        "commands_a_day": to_builtins(estimate.commands),
+        "requests_a_day": {name: round_count(load.total) for name, load in loads.items()},
+        "uploads_a_day": {name: round_count(load.uploads) for name, load in loads.items()},
+    }
 
 
 def cost_text(estimate: "Estimate", of_each_job: int = 0) -> str:
     """Return what a backup sends in a day."""
-    commands, requests, uploads = estimate.commands, estimate.requests, estimate.uploads
+    commands = estimate.commands
     more = f" (plus {of_each_job} per job)" if of_each_job else ""
     loads = (
-        ("Idle", f"{commands.idle:,} Redis commands, {requests.idle:,} storage requests"),
-        (
-            "Busy",
-            (
-                f"{commands.busy:,} Redis commands{more}, {requests.busy:,} storage requests "
-                f"({uploads.busy:,} uploads)"
-            ),
-        ),
+        ("Idle", _format_requests(estimate.idle)),
+        ("A few jobs a second", _format_requests(estimate.steady)),
+        ("Busy", _format_requests(estimate.busy)),
+        ("Redis commands", f"{commands.idle:,} if idle, {commands.busy:,} if busy{more}"),
     )
     return screen.lines("archive: estimated daily load", screen.fields(loads, screen.INDENT))
+
+
+def _format_requests(requests: "Requests") -> str:
+    from sturdis.data.archive.cost import round_count
+
+    total = round_count(requests.total)
+    return f"{total:,} storage requests (${requests.monthly_dollars:.2f} a month on S3)"
 
 
 def _with_reason(what: str, why: str) -> str:

@@ -3,11 +3,28 @@
 from msgspec import Struct
 
 from sturdis.data.archive import lease
-from sturdis.data.archive.stream.writer import archiver, merging, session
+from sturdis.data.archive.stream.writer import (
+    archiver,
+    indexer,
+    integrity,
+    loss_watch,
+    merging,
+    session,
+)
 from sturdis.data.archive.stream.writer.maintenance import DAY_SECONDS
 
-OF_CHECK, OF_SEGMENT = 3, 4
-"""Requests of a check of the chain, and of a segment: its upload, two checks and its removal."""
+UPLOAD_DOLLARS = 5e-6
+READ_DOLLARS = 0.4e-6
+"""The prices of S3 Standard. A listing costs as much as an upload, and a deletion is free."""
+
+LEASE_READS = DAY_SECONDS / lease.POLL_SECONDS
+CHECKS = DAY_SECONDS / archiver.WATCH_SECONDS
+"""Periodic checks of the chain per day."""
+
+READS_PER_SNAPSHOT_CHECK = 2
+
+STEADY_BYTES_PER_SECOND = 10_000
+"""The replication stream of three or four jobs a second."""
 
 
 class Cost(Struct, frozen=True):
@@ -21,27 +38,69 @@ class Cost(Struct, frozen=True):
     @classmethod
     def of(cls, idle: float, busy: float) -> "Cost":
         """Return an estimate with two significant digits."""
-        return cls(int(float(f"{idle:.2g}")), int(float(f"{busy:.2g}")))
+        return cls(round_count(idle), round_count(busy))
+
+
+def round_count(count: float) -> int:
+    """Round to two significant digits."""
+    return int(float(f"{count:.2g}"))
+
+
+class Requests(Struct, frozen=True, kw_only=True):
+    """The storage requests of a day."""
+
+    uploads: float = 0.0
+    listings: float = 0.0
+    reads: float = 0.0
+    deletions: float = 0.0
+
+    @property
+    def total(self) -> float:
+        """The requests of all kinds."""
+        return self.uploads + self.listings + self.reads + self.deletions
+
+    @property
+    def monthly_dollars(self) -> float:
+        """The price of 30 such days on S3."""
+        return 30 * (UPLOAD_DOLLARS * (self.uploads + self.listings) + READ_DOLLARS * self.reads)
 
 
 class Estimate(Struct, frozen=True):
     """What a backup sends in a day."""
 
     commands: Cost
-    requests: Cost
-    """To the store."""
-    uploads: Cost
-    """Those of the `requests` that write, which cost about twelve times as much as reads."""
+    idle: Requests
+    steady: Requests
+    """At a few jobs a second, which is enough for a change in every upload interval."""
+    busy: Requests
 
 
 def of_stream(every: float) -> Estimate:
     """Estimate an archive of the stream that stores a segment every so many seconds."""
-    segments = 2 * DAY_SECONDS / every  # a busy server's are cut after half the time
-    uploads = segments * (1 + 1 / merging.AT_ONCE)
+    busy_every = every / 2  # large segments are cut after half the time
+    is_steady_large = STEADY_BYTES_PER_SECOND * busy_every >= session.BUSY_BYTES
     acknowledgements = DAY_SECONDS / session.ACK_SECONDS
-    checks = DAY_SECONDS / lease.POLL_SECONDS + OF_CHECK * DAY_SECONDS / archiver.WATCH_SECONDS
+    segment_commands = 2 * DAY_SECONDS / busy_every  # an acknowledgement and an INFO
     return Estimate(
-        Cost.of(acknowledgements, acknowledgements + 2 * segments),  # each also takes an INFO
-        Cost.of(checks, checks + OF_SEGMENT * uploads),
-        Cost.of(0, uploads),
+        commands=Cost.of(acknowledgements, acknowledgements + segment_commands),
+        # Every check lists a backup that has few objects, and then reads the lease too.
+        idle=Requests(listings=CHECKS, reads=LEASE_READS + CHECKS),
+        steady=_estimate_requests(busy_every if is_steady_large else every),
+        busy=_estimate_requests(busy_every),
+    )
+
+
+def _estimate_requests(interval: float) -> Requests:
+    """Estimate the requests of replication mode with a segment every `interval` seconds."""
+    segments = DAY_SECONDS / interval
+    objects = segments * (1 + 1 / merging.AT_ONCE)
+    bookkeeping = DAY_SECONDS / loss_watch.SAVE_SECONDS + segments / indexer.SAVE_SEGMENTS
+    objects_per_page = min(integrity.PAGE, merging.KEPT_SECONDS / interval)
+    skipped_share = min(1, integrity.RECENT_SHARE * archiver.WATCH_SECONDS / interval)
+    snapshot_checks = segments + CHECKS * (1 - skipped_share)
+    return Requests(
+        uploads=objects + bookkeeping,
+        listings=DAY_SECONDS / (integrity.SECONDS_FOR_AN_OBJECT * objects_per_page),
+        reads=LEASE_READS + CHECKS + READS_PER_SNAPSHOT_CHECK * snapshot_checks,
+        deletions=objects,
     )

@@ -1,7 +1,7 @@
 """Estimates the commands and requests that exports and their journal send."""
 
 from sturdis.access.bullmq.waiting import BLOCK_MS
-from sturdis.data.archive.cost import Cost, Estimate
+from sturdis.data.archive.cost import Cost, Estimate, Requests
 from sturdis.data.archive.exports.journal.census import COUNT_SECONDS
 from sturdis.data.archive.exports.journal.recorder import BILLED, USUAL, Pace
 from sturdis.data.archive.exports.journal.segments import HEARTBEAT_SECONDS
@@ -27,11 +27,8 @@ OF_READ, OF_LOOK, OF_COUNT = 3, 3, 6
 OF_READ_QUEUE, OF_LOOKED_QUEUE = 3, 2
 """Commands per read for each busy queue, and per poll for each queue of a busy master."""
 
-OF_EXPORT, UPLOADS_OF_EXPORT = 14, 2
-"""Requests to the store for each export, without those for the journal."""
-
-OF_SEGMENT = 3
-"""A segment is uploaded, read for the next export, and removed."""
+PER_EXPORT = Requests(uploads=2, listings=2, reads=5)
+"""Requests to the store for each export, without those for the journal's segments."""
 
 
 def estimate(full: Record) -> Estimate:
@@ -39,10 +36,22 @@ def estimate(full: Record) -> Estimate:
     exports, pace = DAY_MS / max(1, full.next_ms - full.time_ms), _pace(full)
     idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
     busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
-    of_segment = OF_SEGMENT + bool(_of_bull(full))  # Bull's are read once more
-    requests = (OF_EXPORT * exports + of_segment * segments for segments in (idle, busy))
-    uploads = (UPLOADS_OF_EXPORT * exports + segments for segments in (idle, busy))
-    return Estimate(of_a_day(full), Cost.of(*requests), Cost.of(*uploads))
+    has_bull = bool(_of_bull(full))  # its journal is listed once more
+
+    def count_requests(segments: float, *, is_cached: bool) -> Requests:
+        return Requests(
+            uploads=PER_EXPORT.uploads * exports + segments,
+            listings=(PER_EXPORT.listings + has_bull) * exports,
+            reads=PER_EXPORT.reads * exports + (0 if is_cached else segments),
+            deletions=segments,
+        )
+
+    return Estimate(
+        commands=of_a_day(full),
+        idle=count_requests(idle, is_cached=True),
+        steady=count_requests(busy, is_cached=True),
+        busy=count_requests(busy, is_cached=False),  # large segments overflow the uploader's cache
+    )
 
 
 def of_a_day(full: Record) -> Cost:

@@ -157,6 +157,7 @@ def _compare(
     if previous is None:
         return Findings()
     followed = (journal and journal.sync()) or ()
+    cached = journal.uploader.store if journal and journal.uploader else store
     with Masters(paired.masters.entry) as masters:  # slots may have moved during the export
         # A flush during the export must count for this comparison, and for the next.
         now = replace(later, counters=live.counters(masters))
@@ -167,7 +168,7 @@ def _compare(
         def compare(base: Record) -> Findings:
             lines = (line for _offset, line in restore_file.lines(path))
             return accidents.until_export(
-                store, base, now, lines, paired, into=store, followed=followed, checkpoint=check
+                cached, base, now, lines, paired, into=store, followed=followed, checkpoint=check
             )
 
         with suppress_codes(*key_periods.UNREADABLE):

@@ -13,6 +13,7 @@ from sturdis.access.local import clock
 from sturdis.data.archive import notices
 from sturdis.data.archive.exports.journal import segments
 from sturdis.data.archive.exports.journal.segments import Block, Header
+from sturdis.data.archive.stores.caching_store import CachingStore
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import SturdisError
 from sturdis.text.logs import Logger
@@ -42,7 +43,10 @@ class Uploader:
     def __init__(
         self, store: Store, notify: Callable[[notices.Notice], None], after_ms: int
     ) -> None:
-        self._store, self._notify, self._last_ms = store, notify, after_ms
+        self.store: Store = CachingStore(store)
+        """The destination. Reading the latest segments through it takes no request."""
+        self._notify = notify
+        self._last_ms = after_ms
         self._writer = secrets.token_hex(3)
         self._changed = Condition()
         self._lines: list[bytes] = []
@@ -118,7 +122,7 @@ class Uploader:
         began = time.monotonic()
         while True:
             try:
-                segments.write(self._store, name, header, lines)
+                segments.write(self.store, name, header, lines)
                 break
             except SturdisError as error:
                 logger.debug("retrying %s in %.0fs after %s", name, RETRY_SECONDS, error)

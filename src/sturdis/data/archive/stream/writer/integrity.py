@@ -3,6 +3,7 @@
 A chain is a snapshot and the numbered segments of the replication stream after it.
 """
 
+import math
 import time
 from collections.abc import Callable, Mapping
 
@@ -27,6 +28,9 @@ An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archi
 
 USUAL_SECONDS = 10.0
 """The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter ones list sooner too."""
+
+RECENT_SHARE = 0.2
+"""A periodic check skips the snapshot if an upload has found it in this share of the interval."""
 
 
 class ChainWatch:
@@ -53,6 +57,7 @@ class ChainWatch:
         self._snapshot: Place = chain.snapshots[-1]
         self._seconds = seconds
         self._list_at = self._may_list_at = 0.0
+        self._snapshot_found_at = -math.inf
         self._listed, self._keep_up = listed, keep_up
         self.is_reachable = True
         """Whether the store answered the last periodic check."""
@@ -65,6 +70,7 @@ class ChainWatch:
         """
         if not self._has_snapshot():
             self._require_complete(0)  # it may have been pruned in favor of a later one
+        self._snapshot_found_at = time.monotonic()
 
     def check(self, number: int) -> None:
         """Run the periodic check; the segments before `number` are known to have been stored.
@@ -75,7 +81,7 @@ class ChainWatch:
         try:
             now = time.monotonic()
             is_due = now >= self._list_at or (now >= self._may_list_at and not self._keep_up())
-            if is_due or not self._has_snapshot() or damage.is_marked(self._store, self.chain):
+            if is_due or self._may_be_damaged(now):
                 self._listed(self._require_complete(number))
         except ArchiveError as error:
             if error.code == "archive.damaged":
@@ -83,6 +89,11 @@ class ChainWatch:
             self.is_reachable = False
         else:
             self.is_reachable = True
+
+    def _may_be_damaged(self, now: float) -> bool:
+        is_recent = now - self._snapshot_found_at < RECENT_SHARE * self._seconds
+        has_snapshot = is_recent or self._has_snapshot()
+        return not has_snapshot or damage.is_marked(self._store, self.chain)
 
     def _has_snapshot(self) -> bool:
         chain, place = Chain(self.chain, (), ()), self._snapshot
