@@ -165,7 +165,7 @@ class Recorder:
         followed = map(self._on_server, self.sync() or ())
         jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
         names = segments.stored_since(self._store, since_ms) if jobs else []
-        for segment in segments.read(self._store, names):
+        for segment in segments.read(self._writer.store, names):
             if segment.header is None:
                 return {}
             for block in segment.blocks:

@@ -15,6 +15,7 @@ from sturdis.data.archive.exports.live import Paired
 from sturdis.data.archive.exports.records import Counters, QueueState
 from sturdis.data.archive.rollbacks import Cutoff, EarlierJob, Presence, identify_job
 from sturdis.data.archive.stores.store import Store
+from sturdis.errors import suppress_codes
 from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
 
@@ -128,10 +129,11 @@ def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, s
     for name, entry in table.entries.items():
         for event in entry.sampled_events:
             yield name, event
-    listing = storage.openable(store, storage.listing(store))
+    listing = storage.listing(store)
     times = [time_ms for time_ms in listing.times if time_ms < table.base.time_ms]
     earlier = islice(storage.newest_first(store, times), SEARCHED_EXPORTS)
-    for record in chain([table.base], earlier):
-        for state in record.queues:
-            yield state.name, state.progress.first_event
-            yield state.name, state.progress.last_event
+    with suppress_codes("archive.key"):  # older exports may need a key that was replaced
+        for record in chain([table.base], earlier):
+            for state in record.queues:
+                yield state.name, state.progress.first_event
+                yield state.name, state.progress.last_event
