@@ -162,7 +162,7 @@ NOT_STORED = {
         data.restore.maintenance drill.load.process health.verify.redis_target queues.board""",
     "only in memory, or deleted before the command exits": """
         access.bullmq.spill data.archive.exports.ledger.job_table data.archive.stores.contract
-        data.archive.stores.store data.archive.stream.loss.census
+        data.archive.stores.caching_store data.archive.stores.store data.archive.stream.loss.census
         data.archive.stream.loss.expiries data.restore.transfer health.doctor.logs.consoles
         model.bullmq.events model.spec.overrides queues.data_filter""",
     "data in BullMQ's or Redis' own format": """

@@ -68,7 +68,10 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     def summary(self) -> str:
         """One sentence, without its period."""
         jobs = units.counted(self.jobs, "job") if self.losses else "the settings and finished jobs"
-        if names := units.listed([queue.short for queue in self.queues], SHOWN_QUEUES):
+        # After a partial restore, some of the queues may have got no job back.
+        is_partial = self.state == "restored" and self.reason
+        names = units.listed([queue.short for queue in self.queues], SHOWN_QUEUES)
+        if names and not is_partial:
             jobs += f" of {names}"
         return {
             "started": f"began to restore {jobs} after a {self.cause}",
@@ -96,12 +99,13 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
                 "If your jobs can safely run twice, raise --max-unobserved for future restarts."
             )
         if self.is_resumed and self.state == "restored":
-            sentences.append("This completed a restore that had been interrupted.")
+            sentences.append("It continued a restore that had been interrupted.")
         if names := units.listed([queue.short for queue in self.paused], SHOWN_QUEUES):
             sentences.append(f"Queues that were paused before, and stay paused: {names}.")
         if self.is_older and self.state == "restored":
             sentences.append(
                 "The server came back with older data. "
-                "Its jobs run again even if they had finished."
+                "Its jobs run again even if they had finished. "
+                "Check for queues that were paused in that data."
             )
         return sentences

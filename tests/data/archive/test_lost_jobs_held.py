@@ -115,9 +115,8 @@ def test_older_data_is_a_loss_and_identical_data_is_not(site, package):
     with site.backed_up():
         pass
     assert site.prune()
-    # Without events, the five jobs that ran after the rollback may as well have been lost in it.
-    unknown = [({"large": 5}, True)] * (package == "bull" and isinstance(site, Stream))
-    assert site.losses() == [({"small": 3}, False), *unknown]
+    # In Bull, newer survivors show that the five missing jobs ran after the rollback.
+    assert site.losses() == [({"small": 3}, False)]
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from sturdis.access.bullmq.export_format import JobLine, QueueLine, SchedulerLin
 from sturdis.access.bullmq.restore.conflicts import key_of
 from sturdis.data.archive.rollbacks import EarlierJob, find_cutoff
 from sturdis.data.restore.auto.jobs import Doubts, select_withheld
-from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
+from sturdis.model.bullmq.queues import DELAY_UNIT
 
 pytestmark = pytest.mark.pure
 
@@ -65,7 +65,9 @@ def test_a_scheduler_keeps_its_next_job_even_if_that_was_due():
 
 def test_an_untraced_job_is_withheld_however_short_the_outage():
     lines = [build_job("running", job_id, "waiting") for job_id in "12"]
-    doubts = Doubts(untraced={Queue("bull", "running"): {"2"}})
+    lines[1].is_untraced = True
+    assert select_withheld(lambda: lines, Doubts()) == set()
+    doubts = Doubts(had_data=True)
     assert select_withheld(lambda: lines, doubts) == {key_of(lines[1])}
 
 

@@ -153,6 +153,20 @@ def test_bull_reruns_no_job_of_the_snapshot_although_its_counter_has_caught_up(s
         assert [loss["jobs"] for loss in site.status()["open_losses"]] == [2]
 
 
+@pytest.mark.parametrize("settings", [(), ("--appendonly", "yes")], ids=["snapshot", "aof"])
+def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(site, settings):
+    site.come_back(*settings)
+    site.app(add("mails", 3, LATER) + add("mails", 2), "bull")
+    with site.backup():
+        site.await_current()
+    site.come_back(*settings, saved=None if settings else site.save())
+    site.app(finish("mails", 2) + "await (await queue('mails').getJob('3')).remove();", "bull")
+    with patient_backup(site):
+        site.await_current()
+        assert site.status()["open_losses"] == []
+    assert (site.results(), count_delayed(site)) == ([], 2)
+
+
 def test_the_application_comes_back_first(site):
     """It registers its schedulers again, and takes a paused queue's counter past its old value."""
     yearly = "await queue('cron').upsertJobScheduler('yearly', { pattern: '0 3 1 6 *' });"

@@ -159,6 +159,8 @@ class JobLine(QueuePart, kw_only=True):
     """The suffixes of its keys that expire, each followed by a Unix time in ms."""
     doubt: Doubt = ""
     """In an accident's file, the reason to doubt that the job should be restored."""
+    is_untraced: bool = False
+    """In an accident's file, whether it may have survived a rollback and run without an event."""
 
 
 class KeptLine(QueuePart, kw_only=True):

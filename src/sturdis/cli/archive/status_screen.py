@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 
+from msgspec.structs import replace
+
 from sturdis.access.local import clock
 from sturdis.cli.archive import encryption, loss_screen
 from sturdis.cli.shared import screen
@@ -47,7 +49,9 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
         for record in recent
         if (record.needs_person or record.state == "started") and open_ids & {*record.losses}
     ]
-    others = (_auto_restore(record) for record in recent if record not in unrestored)
+    # The jobs that these have withheld are restored or acknowledged by now.
+    settled = (replace(record, may_have_run=0) for record in recent if record not in unrestored)
+    others = map(_auto_restore, settled)
     notes = (*encryption.notes(backup.store), *others, *_notes(status, has_server=has_server))
     return screen.sections(
         _headline(status, has_server=has_server),

@@ -126,6 +126,10 @@ class SnapshotRecord(Struct, frozen=True):
     """The server's address without its login; another server may later adopt the archive."""
     clock_ms: int | UnsetType = UNSET
     """The archiver's clock, if it was set back to before `time_ms`. Only in a first snapshot."""
+    from_aof: bool | UnsetType = UNSET
+    """Set at a chain's start if the server keeps its data through restarts in an AOF."""
+    increments: int | UnsetType = UNSET
+    """At a chain's start, the calls of INCR since the server started, if it counts them."""
 
     @property
     def link(self) -> "ChainEnd":

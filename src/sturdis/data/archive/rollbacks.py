@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 
 from sturdis.access.bullmq.export_format import JobLine
+from sturdis.model import replies
 from sturdis.model.bullmq.keys import ID_DIGITS
 
 CLOCK_ERROR_MS = 5_000
@@ -78,9 +79,24 @@ def find_cutoff(jobs: Iterable[EarlierJob], counter: int) -> Cutoff:
 
 def has_started_empty(info: Mapping[str, str]) -> bool:
     """Return whether INFO proves that a server process began without any key."""
-    was_replica = bool(info.get("master_replid2", "").strip("0"))
     has_aof = info.get("aof_enabled") != "0"
-    return info.get("rdb_last_load_keys_loaded") == "0" and not has_aof and not was_replica
+    return info.get("rdb_last_load_keys_loaded") == "0" and not (has_aof or _was_replica(info))
+
+
+def has_replayed_aof(info: Mapping[str, str]) -> bool:
+    """Return whether a server's data comes from its append-only file, and not from a snapshot."""
+    return info.get("aof_enabled") == "1" and not _was_replica(info)
+
+
+def count_increments(info: Mapping[str, str], commandstats: Mapping[str, str]) -> int | None:
+    """Return how far any ID counter can have risen since a server started; None if unknown."""
+    # A proxy may not count the commands inside of scripts. Unlike Redis, it reports no forks.
+    is_reliable = commandstats and "rdb_last_cow_size" in info
+    return replies.calls(commandstats, "incr") if is_reliable else None
+
+
+def _was_replica(info: Mapping[str, str]) -> bool:
+    return bool(info.get("master_replid2", "").strip("0"))
 
 
 def identify_job(job: JobLine) -> tuple[int, int]:

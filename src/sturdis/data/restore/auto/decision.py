@@ -172,7 +172,7 @@ def conclude(record: AutoRestore) -> AutoRestore:
         reason = f"they may have run while the server was not backed up for {period}"
     else:
         reason = "it is unknown whether they have run since: their queue has no events to show it"
-    if record.jobs or record.schedulers or record.is_resumed:
+    if record.jobs or record.schedulers:
         return replace(record, reason=reason)
     return replace(record, state="skipped", jobs=record.may_have_run, reason=reason)
 

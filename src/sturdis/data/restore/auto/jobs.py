@@ -1,6 +1,6 @@
 """Decides for each lost job whether it may have run, in which case a person must restore it."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
@@ -26,15 +26,15 @@ class Doubts(Struct, frozen=True):
 
     until_ms: int = 0
     """The end of an unobserved period that was longer than allowed; 0 if there was none."""
-    untraced: Mapping[Queue, Collection[str]] = {}
-    """The jobs that the new server may have come back with, and run without leaving an event."""
+    had_data: bool = False
+    """Whether the new server may have started with some of the jobs, and run them since."""
 
 
 def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
     """Return whether a worker can have taken a job, apart from what its flow did."""
     if job.state in (*FINISHED, ORPHANED, "waiting-children"):
         return False
-    if job.id in doubts.untraced.get(queue_of(job), ()):
+    if job.is_untraced and doubts.had_data:
         return True
     if not doubts.until_ms:
         return False
@@ -48,7 +48,7 @@ def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
 
 def select_withheld(read_lines: Callable[[], Iterable[QueuePart]], doubts: Doubts) -> set[JobKey]:
     """Return the jobs of an export that are not restored automatically."""
-    if not (doubts.until_ms or doubts.untraced):
+    if not (doubts.until_ms or doubts.had_data):
         return set()
     paused: set[Queue] = set()
     next_jobs: set[tuple[Queue, bytes]] = set()

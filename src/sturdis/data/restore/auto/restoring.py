@@ -21,11 +21,11 @@ from sturdis.data.restore.auto.decision import ServerFacts
 from sturdis.data.restore.auto.jobs import Doubts
 from sturdis.data.restore.plan import Latest, parse_moment
 from sturdis.data.restore.queues import by_loss
-from sturdis.data.restore.queues.outcomes import Options, Outcome, Request
+from sturdis.data.restore.queues.outcomes import Options, Request
 from sturdis.data.restore.queues.run import note_restored, source_of
 from sturdis.errors import TargetError
 from sturdis.model.auto_restore import AutoRestore
-from sturdis.model.bullmq.queues import FINISHED, Queue
+from sturdis.model.bullmq.queues import FINISHED
 from sturdis.queues import restore
 
 OPTIONS = Options(Policy(rerun_active=True), pause=False)
@@ -87,7 +87,7 @@ class Restoring:
                 found = self._source.find(request, link, path, lambda _step: self._advance(0, 0))
                 if not found.outcomes:
                     continue
-                doubts = _collect_doubts(started, found.outcomes, link.address.named_db)
+                doubts = Doubts(started.doubtful_until_ms, had_data=not started.started_empty)
                 split = files.split(path, doubts, with_unfinished=is_open)
                 if reason := _find_obstacle(_read_facts(link, started), outage, split):
                     return replace(started, state="failed", reason=reason)
@@ -155,16 +155,6 @@ class Restoring:
         if clock.now_ms() - self._reported_ms >= PROGRESS_MS:
             self._reported_ms = clock.now_ms()
             self._report(Progress(restored, total))
-
-
-def _collect_doubts(record: AutoRestore, outcomes: Sequence[Outcome], db: int | None) -> Doubts:
-    untraced = {
-        Queue(outcome.queue.prefix, outcome.queue.name, outcome.queue.db or db or None): {*jobs}
-        for outcome in outcomes
-        if outcome.is_untraced and (jobs := outcome.examples.get("unknown"))
-    }
-    # A server that started empty cannot have run any of the old jobs.
-    return Doubts(record.doubtful_until_ms, {} if record.started_empty else untraced)
 
 
 def _read_facts(link: Link, started: AutoRestore) -> ServerFacts:

@@ -26,7 +26,6 @@ from sturdis.access.bullmq.export_format import (
     to_bytes,
     to_text,
 )
-from sturdis.access.bullmq.releases import BULL
 from sturdis.access.bullmq.restore import stuck, survey
 from sturdis.access.bullmq.restore.conflicts import Conflict
 from sturdis.access.bullmq.restore.destination import Destination
@@ -323,7 +322,6 @@ class _Comparison:
             has_priorities = name in self._by_priority
             outcome.major = line.major
             pauses.plan(self._masters, outcome, self._options, has_priorities=has_priorities)
-            outcome.is_untraced = line.major == BULL
             accident = self._part.record.accident
             if accident and accident.kind in OF_ALL_QUEUES and line.is_paused:
                 # Only after a rollback does the queue have events from before the loss.

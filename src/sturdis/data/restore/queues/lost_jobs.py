@@ -52,7 +52,6 @@ class LostJobs:
             for job in layout.next_job_ids(name, int(float(scheduler.next)))
         }
         self.outcome = Outcome(queue, major=history.major)
-        self.outcome.is_untraced = any(loss.may_have_run for loss in losses)
         self.outcome.has_lost_counter = bool(history.counter_lost_ms)
         self.outcome.removed_schedulers += sorted(map(to_text, history.removed_schedulers))
         self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
@@ -164,7 +163,7 @@ class LostJobs:
         is_paused = "paused" in self.history.lost_settings
         if state == "waiting" and is_paused and self.history.has_paused_list:
             state = "paused"
-        line = replace(line, state=state, place=place)
+        line = replace(line, state=state, place=place, is_untraced=loss.may_have_run)
         return rules.returning(line, self.fate_of(loss), loss.time_ms)
 
 

@@ -94,8 +94,6 @@ class Outcome(Struct):
     """Whether its events were deleted after the export."""
     has_all_events: bool = False
     """Whether its events reach back to the export."""
-    is_untraced: bool = False
-    """Whether no events show which jobs have run since a restart, as in Bull."""
     major: int = 0
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0

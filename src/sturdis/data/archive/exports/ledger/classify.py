@@ -21,7 +21,7 @@ from sturdis.data.archive.exports.ledger.job_table import OVER, SUPERSEDED, JobT
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.ledger.verdicts import UNKNOWN, Absence, Cause, Gap, Kind, Silence
 from sturdis.data.archive.exports.records import Progress
-from sturdis.data.archive.rollbacks import identify_job
+from sturdis.data.archive.rollbacks import Side, identify_job
 from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
 from sturdis.text.logs import Logger
 
@@ -49,6 +49,8 @@ class MissingJobs:
 
     doubts: dict[int, Doubt] = field(default_factory=dict)
     """For each job's serial number in the table, the reason to doubt that it needs a restore."""
+    untraced: set[int] = field(default_factory=set)
+    """Those that are `JobLine.is_untraced`."""
     lost: int = 0
     """Unfinished jobs that did not run, or that the accident certainly took."""
     restored: int = 0
@@ -66,6 +68,7 @@ class MissingJobs:
     def merge(self, other: "MissingJobs") -> None:
         """Add the jobs of another group."""
         self.doubts |= other.doubts
+        self.untraced |= other.untraced
         self.lost += other.lost
         self.restored += other.restored
         self.parents += other.parents
@@ -234,8 +237,8 @@ def _cause_of_unfinished(
         is_removed=row.is_removed,
     )
     cause, may_have_run = verdicts.judge(absence, entry.gaps)
-    if job and entry.cutoff and cause in ("reset", "rollback") and not (row.scheduler or row.mark):
-        side = entry.cutoff.locate(*identify_job(job))
+    if cause in ("reset", "rollback"):
+        side = _locate(row, job, entry)
         # The server came back with it, so the application has run or removed it since.
         if side == "kept":
             return "removed", False
@@ -247,6 +250,13 @@ def _cause_of_unfinished(
     if row.mark and cause == "unseen":
         return "silent", may_have_run
     return cause, may_have_run
+
+
+def _locate(row: _Row, job: JobLine | None, entry: QueueEntry) -> Side | None:
+    """Return whether a restarted server came back with a job of Bull; None for any other job."""
+    if job is None or entry.cutoff is None or row.scheduler or row.mark:
+        return None
+    return entry.cutoff.locate(*identify_job(job))
 
 
 def _add_unfinished(
@@ -270,13 +280,11 @@ def _add_unfinished(
         return
 
     group.doubts[row.serial] = "may_have_run" if may_have_run else ""
+    side = _locate(row, job, entry)
+    if may_have_run and side == "unknown" and not entry.is_paused:
+        group.untraced.add(row.serial)
     # Without a sign of a rollback, this ends up as a possible loss, which raises no alert.
-    may_be_rolled_back = (
-        cause == "unseen"
-        and entry.cutoff is not None
-        and not row.scheduler
-        and entry.cutoff.locate(*identify_job(job)) != "kept"
-    )
+    may_be_rolled_back = cause == "unseen" and side in ("unknown", "lost")
     if not (may_be_rolled_back or _counts_as_lost(row, entry, cause)):
         return
     group.lost += 1

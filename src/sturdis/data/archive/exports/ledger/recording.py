@@ -332,7 +332,8 @@ def _lines(
                     rank, ahead = places[name].get(serial, (0, ""))
                     job = replace(job, place=ahead, rank=rank)
                 counts[name][job.state] += 1
-                yield replace(job, doubt=group.doubts[serial] or job.doubt)
+                is_untraced = job.is_untraced or serial in group.untraced
+                yield replace(job, doubt=group.doubts[serial] or job.doubt, is_untraced=is_untraced)
     for name in groups:
         yield from table.other_lines(table.entries[name], is_removal=is_removal)
         now = later.queues.get(name)

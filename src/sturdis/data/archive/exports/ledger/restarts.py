@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
+from msgspec.structs import replace
+
 from sturdis.access.bullmq import events
 from sturdis.access.local import clock
 from sturdis.data.archive import rollbacks
@@ -35,19 +37,29 @@ def judge_bull_queues(
     entries = [entry for entry in table.changed.values() if entry.is_bull]
     if not entries:
         return
+    infos = live.infos(server.masters)
+    from_aof = all(map(rollbacks.has_replayed_aof, infos))
+    calls = live.infos(server.masters, "commandstats")
+    increments = [*map(rollbacks.count_increments, infos, calls)]
     started_empty = all(
         info.get("run_id") in counters.run_ids and rollbacks.has_started_empty(info)
-        for info in live.infos(server.masters)
+        for info in infos
     )
     last_ids = {state.name: state.progress.last_id for state in states}
+    intact_cutoffs: dict[Queue, Cutoff | None] = {}
     for entry in entries:
         has_survivor = evidence.has_survivor(table, entry)
         if started_empty and not has_survivor:
             _record_loss(table, entry, "reset")
             continue
-        cutoff = rollbacks.find_cutoff(_list_jobs(table, entry), last_ids.get(entry.name, 0))
+        counter = last_ids.get(entry.name, 0)
+        cutoff = rollbacks.find_cutoff(_list_jobs(table, entry), counter)
         entry.cutoff = cutoff.ignore_survivors() if entry.has_marks else cutoff
-        if _lacks_future_job(table, entry, cutoff):
+        # A cancelled job looks like a lost one, unless the counter shows that it never fell.
+        if None not in increments:
+            cutoff = _raise_cutoff(table, entry, cutoff, counter - sum(filter(None, increments)))
+        intact_cutoffs[entry.name] = None if from_aof else cutoff
+        if not from_aof and _lacks_future_job(table, entry, cutoff):
             _record_loss(table, entry, "rollback" if has_survivor else "reset")
 
     # All queues of a server are saved together. In a cluster, they may be on different servers.
@@ -58,8 +70,22 @@ def judge_bull_queues(
         if went_back:
             _record_loss(table, entry, "rollback")
         elif not any(gap.took_jobs for gap in entry.gaps) and table.has_absent(entry):
+            entry.cutoff = intact_cutoffs[entry.name]
             # Workers may have reconnected before the backup process did.
             entry.gaps = [gap._replace(is_blind=True) for gap in entry.gaps]
+
+
+def _raise_cutoff(table: JobTable, entry: QueueEntry, cutoff: Cutoff, counter: int) -> Cutoff:
+    """Return the bounds for a server that came back with at least this ID counter."""
+    is_added = "NOT is_exported AND step < ?"
+    (added,) = table.select(entry, "count(*)", is_added, entry.first_gap_step).fetchone()
+    exported = entry.exported.progress.last_id if entry.exported else 0
+    has_every_job = counter >= exported + added + entry.passed
+    return replace(
+        cutoff,
+        kept_number=max(cutoff.kept_number, counter + 1),
+        kept_ms=clock.now_ms() + rollbacks.CLOCK_ERROR_MS if has_every_job else cutoff.kept_ms,
+    )
 
 
 def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:

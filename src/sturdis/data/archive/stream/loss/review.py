@@ -341,9 +341,8 @@ class _Reader:
         queues = [queue for queue in before.queues() if (queue.db or 0) not in before.staging]
         comparisons = {queue: census.compare(queue, before, after, time_ms) for queue in queues}
         is_same_history = loss.position.startswith(self._chain.history)
-        for queue, comparison in comparisons.items():
-            if comparison.events is None and comparison.gone and not is_same_history:
-                census.locate_missing_jobs(queue, before, after, comparison, time_ms)
+        if not is_same_history:
+            self._judge_untraced(comparisons, before, after)
         verdicts = losses.judge(comparisons, is_same_history=is_same_history)
         has_older_events = "lost" in verdicts.values() and after.has_older_events(before)
         loss.came_back = losses.came_back(
@@ -362,6 +361,24 @@ class _Reader:
         gone = (queue for queue in queues if verdicts[queue] == "lost")
         self._add_failed(loss, {queue: census.count_failed(queue, before, after) for queue in gone})
         return "unknown" not in verdicts.values() and 2 * before.count_keys() >= loss.keys_before
+
+    def _judge_untraced(
+        self, comparisons: Mapping[Queue, losses.Comparison], before: Census, after: Census
+    ) -> None:
+        """Complete the comparisons of the queues without events after a restart."""
+        first = self._chain.snapshots[0]
+        record = segments.read_record(self._store, self._chain, first)
+        has_proof = any(each.went_back and each.survivors for each in comparisons.values())
+        for queue, comparison in comparisons.items():
+            if comparison.events is not None or not comparison.gone:
+                continue
+            census.locate_missing_jobs(queue, before, after, comparison, first.time_ms)
+            growth = after.counter(queue) - before.counter(queue)
+            has_kept_counter = isinstance(record.increments, int) and growth >= record.increments
+            # Then the server has not gone back, so the jobs have run or were cancelled.
+            if (record.from_aof is True or has_kept_counter) and not has_proof:
+                comparison.lacks_newer_job = False
+                comparison.lacks_future_job = False
 
     def _have_keys_expired(self, loss: Loss, before: Chain) -> bool:
         """Return whether the server came back with far fewer keys only because they expired."""

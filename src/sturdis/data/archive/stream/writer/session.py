@@ -8,15 +8,15 @@ import math
 import time
 from concurrent import futures
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from threading import Event
 from typing import TYPE_CHECKING
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
-from sturdis.access.redis import link_errors
-from sturdis.data.archive import layout, segments
+from sturdis.access.redis import client, link_errors
+from sturdis.data.archive import layout, rollbacks, segments
 from sturdis.data.archive.layout import Chain, Place, SegmentHead, SegmentObject, SnapshotRecord
 from sturdis.data.archive.lease import other_writer
 from sturdis.data.archive.notices import Followed, Position, SnapshotBegun, Stored
@@ -32,7 +32,7 @@ from sturdis.data.archive.stream.writer.integrity import ChainWatch
 from sturdis.data.archive.stream.writer.master_watch import MasterWatch
 from sturdis.data.archive.stream.writer.stamps import Stamp
 from sturdis.data.archive.stream.writer.succession import Successor
-from sturdis.errors import ArchiveError, TargetError
+from sturdis.errors import ArchiveError, SturdisError, TargetError
 from sturdis.model import replies
 from sturdis.text.invocation import sturdis
 from sturdis.text.logs import Logger
@@ -203,6 +203,8 @@ class Session:
             answer.history, answer.offset, began, server.server, server.keys, upload.size,
             upload.sha256, upload.sha256, server.stream_db, address,
             stamp.clock_ms if stamp.is_ahead else UNSET,
+            from_aof=rollbacks.has_replayed_aof(server.info) or UNSET,
+            increments=self._count_increments(server) if existing_chains else UNSET,
         )  # fmt: skip
         archiver.lease.confirm()
         succession.require_alone(store, chain, existing_chains)
@@ -213,6 +215,17 @@ class Session:
         return Position(
             chain.name, answer.history, 1, answer.offset, record.db, began, upload.sha256
         )
+
+    def _count_increments(self, server: Primary) -> int | UnsetType:
+        """Read `SnapshotRecord.increments`. Only after the snapshot is it an upper bound."""
+        with suppress(SturdisError), client.Link(self._archiver.address) as link:
+            info = client.info(link)
+            calls = client.info(link, "commandstats")
+            if isinstance(info, dict) and isinstance(calls, dict):
+                increments = rollbacks.count_increments(info, calls)
+                if increments is not None and info.get("run_id") == server.info.get("run_id"):
+                    return increments
+        return UNSET
 
     def _follow(self, server: Primary, pending: Pending) -> None:
         archiver = self._archiver
