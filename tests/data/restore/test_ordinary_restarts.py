@@ -167,6 +167,19 @@ def test_cancelling_a_job_of_bull_after_a_clean_restart_is_no_rollback(site, set
     assert (site.results(), count_delayed(site)) == ([], 2)
 
 
+def test_a_cancelled_job_of_bull_does_not_bring_back_a_deleted_queue(site):
+    site.app(add("old", 3, LATER) + add("mails", 9, LATER), "bull")
+    with site.backup():
+        site.await_current()
+    site.restart(site.save())
+    site.server.call("DEL", *site.server.call("KEYS", "bull:old:*"))
+    site.app(add("old", 1, LATER) + "await (await queue('mails').getJob('9')).remove();", "bull")
+    with site.backup():
+        backup = open_backup(site.address)
+        wait_until(lambda: backup.status().losses, "the deletion is recorded")
+        assert {loss.came_back for loss in backup.status().losses} == {""}
+
+
 def test_the_application_comes_back_first(site):
     """It registers its schedulers again, and takes a paused queue's counter past its old value."""
     yearly = "await queue('cron').upsertJobScheduler('yearly', { pattern: '0 3 1 6 *' });"

@@ -6,7 +6,7 @@ because a snapshot has every unfinished job up to the counter's value at that ti
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
@@ -75,6 +75,12 @@ def find_cutoff(jobs: Iterable[EarlierJob], counter: int) -> Cutoff:
             lost_number = min(lost_number, job.number)
             lost_ms = min(lost_ms, job.timestamp)
     return Cutoff(kept_number, kept_ms, lost_number, lost_ms)
+
+
+def fit_one_snapshot(cutoffs: Collection[Cutoff]) -> bool:
+    """Return whether one snapshot can explain all queues. If not, a client has deleted jobs."""
+    kept_ms = max((cutoff.kept_ms for cutoff in cutoffs), default=0)
+    return all(cutoff.lost_ms >= kept_ms for cutoff in cutoffs)
 
 
 def has_started_empty(info: Mapping[str, str]) -> bool:

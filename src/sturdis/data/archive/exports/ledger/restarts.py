@@ -38,29 +38,34 @@ def judge_bull_queues(
     if not entries:
         return
     infos = live.infos(server.masters)
-    from_aof = all(map(rollbacks.has_replayed_aof, infos))
-    calls = live.infos(server.masters, "commandstats")
-    increments = [*map(rollbacks.count_increments, infos, calls)]
     started_empty = all(
         info.get("run_id") in counters.run_ids and rollbacks.has_started_empty(info)
         for info in infos
     )
-    last_ids = {state.name: state.progress.last_id for state in states}
-    intact_cutoffs: dict[Queue, Cutoff | None] = {}
-    for entry in entries:
-        has_survivor = evidence.has_survivor(table, entry)
-        if started_empty and not has_survivor:
+    if started_empty and not any(evidence.has_survivor(table, entry) for entry in entries):
+        for entry in entries:
             _record_loss(table, entry, "reset")
-            continue
+        return
+
+    # A cancelled job looks like a lost one, unless something shows that the counter never fell.
+    calls = live.infos(server.masters, "commandstats")
+    increments = [*map(rollbacks.count_increments, infos, calls)]
+    last_ids = {state.name: state.progress.last_id for state in states}
+    cutoffs: dict[Queue, Cutoff] = {}
+    raised_cutoffs: dict[Queue, Cutoff] = {}
+    for entry in entries:
         counter = last_ids.get(entry.name, 0)
         cutoff = rollbacks.find_cutoff(_list_jobs(table, entry), counter)
-        entry.cutoff = cutoff.ignore_survivors() if entry.has_marks else cutoff
-        # A cancelled job looks like a lost one, unless the counter shows that it never fell.
+        cutoffs[entry.name] = cutoff
         if None not in increments:
             cutoff = _raise_cutoff(table, entry, cutoff, counter - sum(filter(None, increments)))
-        intact_cutoffs[entry.name] = None if from_aof else cutoff
-        if not from_aof and _lacks_future_job(table, entry, cutoff):
-            _record_loss(table, entry, "rollback" if has_survivor else "reset")
+        raised_cutoffs[entry.name] = cutoff
+    from_aof = all(map(rollbacks.has_replayed_aof, infos))
+    may_be_snapshot = not from_aof and rollbacks.fit_one_snapshot(cutoffs.values())
+    for entry in entries:
+        if may_be_snapshot and _lacks_future_job(table, entry, raised_cutoffs[entry.name]):
+            kind = "rollback" if evidence.has_survivor(table, entry) else "reset"
+            _record_loss(table, entry, kind)
 
     # All queues of a server are saved together. In a cluster, they may be on different servers.
     went_back = not server.masters.is_cluster and any(
@@ -69,8 +74,11 @@ def judge_bull_queues(
     for entry in entries:
         if went_back:
             _record_loss(table, entry, "rollback")
-        elif not any(gap.took_jobs for gap in entry.gaps) and table.has_absent(entry):
-            entry.cutoff = intact_cutoffs[entry.name]
+        if any(gap.took_jobs for gap in entry.gaps):
+            cutoff = cutoffs[entry.name]
+            entry.cutoff = cutoff.ignore_survivors() if entry.has_marks else cutoff
+        elif table.has_absent(entry):
+            entry.cutoff = None if from_aof else raised_cutoffs[entry.name]
             # Workers may have reconnected before the backup process did.
             entry.gaps = [gap._replace(is_blind=True) for gap in entry.gaps]
 

@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.data.archive import layout, lease, losses, segments
+from sturdis.data.archive import layout, lease, losses, rollbacks, segments
 from sturdis.data.archive.layout import Chain, Segment
 from sturdis.data.archive.losses import MARKS, OF_ONE_QUEUE, Cause, Loss, LostQueue, QuietLoss
 from sturdis.data.archive.stores.key_periods import UNREADABLE
@@ -378,6 +378,10 @@ class _Reader:
             # Then the server has not gone back, so the jobs have run or were cancelled.
             if (record.from_aof is True or has_kept_counter) and not has_proof:
                 comparison.lacks_newer_job = False
+                comparison.lacks_future_job = False
+        cutoffs = [each.cutoff for each in comparisons.values() if each.cutoff]
+        if not rollbacks.fit_one_snapshot(cutoffs):
+            for comparison in comparisons.values():
                 comparison.lacks_future_job = False
 
     def _have_keys_expired(self, loss: Loss, before: Chain) -> bool:
