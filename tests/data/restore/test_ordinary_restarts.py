@@ -185,6 +185,7 @@ def test_the_application_comes_back_first(site):
     yearly = "await queue('cron').upsertJobScheduler('yearly', { pattern: '0 3 1 6 *' });"
     hourly = "{ every: 3600000, startDate: Date.now() + 3600000 }"
     schedulers = f"{yearly} await queue('mails').upsertJobScheduler('hourly', {hourly});"
+    schedulers += add("cron", 1, "{ jobId: 'at-startup' }")
     site.app(schedulers + add("mails", 2, LATER) + "await queue('held').pause();" + add("held", 2))
     with patient_backup(site) as process:
         site.await_current()

@@ -1,6 +1,9 @@
 """Reads `sturdis:removed`, a queue's record of removed and restored jobs."""
 
+from collections.abc import Iterable
+
 from sturdis.access.bullmq import reader
+from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask
 from sturdis.model import formats
 from sturdis.model.bullmq.queues import Queue
@@ -49,6 +52,18 @@ def note_file(link: Link, queue: Queue, file: str) -> None:
     """
     key = queue.key(KEY)
     link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, REMEMBERED_SECONDS)])
+
+
+def note_replaced(link: Link, queue: Queue, jobs: Iterable[tuple[str, str, str]]) -> None:
+    """Record that newer jobs do the work of lost ones, each given by ID, timestamp and file.
+
+    Raises:
+        RefusedError: The user may not write it.
+    """
+    key = queue.key(KEY)
+    if marks := [("HSET", key, to_bytes("@".join(job)), "replaced") for job in jobs]:
+        with keyspace.selected(link, queue.db):
+            ask(link, [*marks, ("EXPIRE", key, REMEMBERED_SECONDS)])
 
 
 def has_file(link: Link, queue: Queue, file: str) -> bool:

@@ -1,4 +1,4 @@
-"""Works out which jobs a restarted server came back with, in a queue that keeps no events.
+"""Works out which jobs a restarted server came back with, where no event says so.
 
 After a restart from a snapshot, a missing job of Bull has two explanations. The snapshot lacked it,
 or the snapshot had it and a worker has run it since. The queue's ID counter separates the two,
@@ -81,6 +81,15 @@ def fit_one_snapshot(cutoffs: Collection[Cutoff]) -> bool:
     """Return whether one snapshot can explain all queues. If not, a client has deleted jobs."""
     kept_ms = max((cutoff.kept_ms for cutoff in cutoffs), default=0)
     return all(cutoff.lost_ms >= kept_ms for cutoff in cutoffs)
+
+
+def get_held_job(event: Mapping[bytes, bytes]) -> bytes | None:
+    """Return the generated ID of a job that an event's `keepLastIfActive` may have held back.
+
+    A server that has this event adds the job by itself, with a new timestamp. So it is not lost.
+    """
+    job = event.get(b"deduplicatedJobId", b"")
+    return job if job.isdigit() else None
 
 
 def has_started_empty(info: Mapping[str, str]) -> bool:

@@ -6,7 +6,7 @@ from pathlib import Path
 from msgspec import Struct
 from msgspec.structs import replace
 
-from sturdis.access.bullmq import restore_file, scripts
+from sturdis.access.bullmq import history, restore_file, scripts
 from sturdis.access.bullmq.rules import Policy
 from sturdis.access.local import clock
 from sturdis.access.local.temporary import temporary_folder
@@ -94,6 +94,8 @@ class Restoring:
                 before = record.jobs + record.finished
                 record = self._write(link, split.urgent, record, before + split.jobs)
                 note_restored(link, found.outcomes)
+                for outcome in found.outcomes:  # or they would keep the loss open
+                    history.note_replaced(link, outcome.queue, outcome.added_again)
                 record = replace(
                     record,
                     may_have_run=record.may_have_run + split.withheld,

@@ -357,6 +357,8 @@ class _Comparison:
         fate = rules.fate_of(job_facts, self._options.policy)
         outcome = self._outcomes[name]
         outcome.count(job.id, fate)
+        if fate == "reused":
+            outcome.added_again.append((job.id, job.fields["timestamp"], job.file))
         if fate == "interrupted" and (held := rules.held_back(job)):
             outcome.held_back += 1
             self._held_back.append(held)

@@ -106,6 +106,8 @@ class Outcome(Struct):
     """The ids of the files that its restored jobs come from."""
     unwritable: list[str] = field(default_factory=list)
     """The ids of lost Bull jobs that collide with BullMQ's key names, and cannot be restored."""
+    added_again: list[tuple[str, str, str]] = field(default_factory=list)
+    """The ID, timestamp and file of each job whose fate is `reused`."""
 
     def count(self, job: str, fate: Fate) -> None:
         """Record the fate of a job."""

@@ -18,6 +18,7 @@ from sturdis.access.bullmq.export_format import QueuePart
 from sturdis.access.redis import keyspace
 from sturdis.access.redis.client import Link, ask
 from sturdis.access.redis.masters import Masters
+from sturdis.data.archive import rollbacks
 from sturdis.data.archive.exports import live, retention
 from sturdis.data.archive.exports.records import Progress, event_order
 from sturdis.data.archive.layout import Segment
@@ -349,11 +350,15 @@ def _has_marks(link: Link, queue: Queue) -> bool:
 
 
 def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]:
-    """Return the ids of the jobs that finished or were removed since `before`."""
+    """Return the ids of the jobs that ended since `before`, or that a rollback holds back."""
     last = before.last_event
     with keyspace.selected(link, queue.db or 0):
         now = live.progress(link, queue)
         # Without all events since, a new job under a reused id would pass for the lost one.
         if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
             return ()
-        return ended(events.read(link, queue, last, now.last_event))
+        done = ended(events.read(link, queue, last, now.last_event))
+        if events.holds(link, queue, last):
+            return done
+        earlier = events.read(link, queue, "", last)
+        return done.union(filter(None, (rollbacks.get_held_job(event.fields) for event in earlier)))

@@ -176,6 +176,10 @@ class Search:
             Renames({conflict.key: conflict for conflict in earlier}),
             _file_name(self._undone),
         )
+        for jobs in lost:
+            jobs.outcome.added_again = [
+                (to_text(loss.job.id), to_text(loss.job.timestamp), name) for loss in jobs.reused
+            ]
         with closing(self.replay), ExportFile(path, Source(), name, advice) as file:
             results = self._results_of_children(lost)
             for jobs in (jobs for jobs in lost if not jobs.is_empty):

@@ -114,6 +114,7 @@ def conclude(
         )
     if table.has_restarted:
         restarts.judge_bull_queues(table, later.queues.values(), later.counters, server)
+        restarts.exclude_held_jobs(table, server)
     by_queue = _server_evidence(table, later, followed)
     for entry in table.changed.values():
         table.keep_schedulers_going(entry)

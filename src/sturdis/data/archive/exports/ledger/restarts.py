@@ -131,6 +131,25 @@ def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> boo
     return False
 
 
+def exclude_held_jobs(table: JobTable, server: Paired) -> None:
+    """Keep the jobs out of a rollback's loss that the older data still holds back."""
+    for name, entry in table.changed.items():
+        rollback = next((gap for gap in entry.gaps if gap.kind == "rollback"), None)
+        if rollback is None or entry.is_bull:
+            continue
+        with server.select(name) as (link, queue):
+            for event in events.read(link, queue, "", events.last_id(link, queue)):
+                job = rollbacks.get_held_job(event.fields)
+                if job is None:
+                    continue
+                condition = "id = ? AND step < ? AND presence = ''"
+                rows = table.select(entry, "serial, event", condition, job, rollback.step)
+                for serial, last_event in rows.fetchall():
+                    # A later event is of the new server, which gives out the same IDs again.
+                    if order(event.id) <= order(last_event):
+                        table.update(entry, "is_removed = 1", "serial = ?", serial)
+
+
 def has_own_data(
     store: Store, table: JobTable, states: Iterable[QueueState], server: Paired
 ) -> bool:

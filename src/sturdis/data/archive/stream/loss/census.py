@@ -313,6 +313,14 @@ class Census:
             return Events(has_entry=last == since)
         return losses.events_since(since, stream.entries(since), is_untrimmed=is_untrimmed)
 
+    def find_held_jobs(self, queue: Queue, until: EventId) -> set[bytes]:
+        """Return the jobs that the snapshot's events up to `until` have held back."""
+        query = "SELECT stream FROM parts WHERE db = ? AND key = ? AND stream NOT NULL"
+        row = self._run(query, (queue.db or 0, queue.key(b"events"))).fetchone()
+        entries = Key.of_file(row[0]).entries(()) if row else ()
+        held = (rollbacks.get_held_job(fields) for entry, fields in entries if entry <= until)
+        return {*filter(None, held)}
+
     def has_older_events(self, before: "Census") -> bool:
         """Return whether a stream of this snapshot is an earlier state of one in `before`."""
         for db, key, content in self._run(
@@ -436,6 +444,8 @@ def lost_jobs(
         after.credit(drained)
         return drained
     ran = seen.events.ran if seen and seen.events else frozenset()
+    if after is not None:
+        ran |= after.find_held_jobs(queue, before.last_event(queue))
 
     def is_lost(job: Job) -> bool:
         if job.id in ran or job.is_finished:
