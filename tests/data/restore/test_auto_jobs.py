@@ -6,8 +6,10 @@ import pytest
 
 from sturdis.access.bullmq.export_format import JobLine, QueueLine, SchedulerLine
 from sturdis.access.bullmq.restore.conflicts import key_of
+from sturdis.data.archive.exports.ledger import identity
 from sturdis.data.archive.rollbacks import EarlierJob, find_cutoff
 from sturdis.data.restore.auto.jobs import Doubts, select_withheld
+from sturdis.model.bullmq.changes import Change
 from sturdis.model.bullmq.queues import DELAY_UNIT
 
 pytestmark = pytest.mark.pure
@@ -93,3 +95,10 @@ def test_the_cutoff_never_puts_a_job_on_the_wrong_side_of_a_snapshot(seed):
             side = cutoff.locate(job.number, job.timestamp)
             assert side != ("lost" if position <= saved_counter else "kept")
             assert side == "lost" or job.number <= counter
+
+
+def test_after_an_empty_restart_no_message_of_bull_is_about_an_older_job():
+    job = build_job("running", "17", "waiting")
+    completion = Change("17", f"{UNTIL_MS}-0", "completed")
+    assert identity.contradicts(completion, job, identity.Restart(1, is_empty=True))
+    assert not identity.contradicts(completion, job, identity.Restart(1))

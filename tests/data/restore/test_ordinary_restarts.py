@@ -197,6 +197,22 @@ def test_the_application_comes_back_first(site):
         site.await_current()
 
 
+def test_a_job_that_the_snapshot_holds_back_is_not_lost(site):
+    keep_last = add("mails", 1, "{ deduplication: { id: 'sync', keepLastIfActive: true } }")
+    worker = "new library.Worker('mails', null, { connection, lockDuration: 3600000 })"
+    complete = "await (await queue('mails').getJob('1')).moveToCompleted(1, 'token', false);"
+    site.app(f"{keep_last} await {worker}.getNextJob('token'); {keep_last}")
+    saved = site.save()
+    site.app(complete + add("mails", 1, LATER))
+    with patient_backup(site) as process:
+        site.await_current()
+        with restarted_first(site, process, saved):
+            site.app(complete + finish("mails", 1))
+        assert site.await_result()["jobs"] == 1
+        assert (site.waiting(), count_delayed(site)) == ([], 1)
+        site.await_current()
+
+
 def test_a_queue_without_unfinished_jobs_gets_its_settings_back(site):
     site.app(add("mails", 1) + finish("mails", 1) + "await queue('mails').pause();")
     with patient_backup(site):

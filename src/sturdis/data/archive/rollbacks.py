@@ -18,6 +18,12 @@ from sturdis.model.bullmq.keys import ID_DIGITS
 CLOCK_ERROR_MS = 5_000
 """A job's timestamp comes from its producer's clock."""
 
+MAX_UPTIME_SECONDS = 15 * 365 * 86_400
+"""Some proxies report the Unix time as their uptime."""
+
+UPTIME_ERROR_MS = 2_000
+"""The server reports its uptime in whole seconds."""
+
 Presence = Literal["present", "id_reused", "missing"]
 
 Side = Literal["kept", "lost", "unknown"]
@@ -90,6 +96,13 @@ def get_held_job(event: Mapping[bytes, bytes]) -> bytes | None:
     """
     job = event.get(b"deduplicatedJobId", b"")
     return job if job.isdigit() else None
+
+
+def find_start_ms(info: Mapping[str, str], now_ms: int) -> int | None:
+    """Return when a server process started; None if its uptime is missing or implausible."""
+    uptime = info.get("uptime_in_seconds", "")
+    is_plausible = uptime.isdecimal() and int(uptime) < MAX_UPTIME_SECONDS
+    return now_ms - 1000 * int(uptime) if is_plausible else None
 
 
 def has_started_empty(info: Mapping[str, str]) -> bool:

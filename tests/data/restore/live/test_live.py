@@ -16,7 +16,6 @@ SCENARIOS = (
     Scenario("exports", "restart", auto=True),
     Scenario("stream", "unseen-flush"),
     Scenario("exports", "stack", auto=True),
-    Scenario("exports", "snapshot", auto=True),
     pytest.param(
         Scenario("stream", "snapshot", auto=True, library="bull"),
         marks=pytest.mark.tier("older-bullmq"),

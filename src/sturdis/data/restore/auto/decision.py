@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from sturdis.data.archive.interface import Loss
 from sturdis.data.archive.losses import CameBack
 from sturdis.data.archive.restores import Outage
-from sturdis.data.archive.rollbacks import CLOCK_ERROR_MS
+from sturdis.data.archive.rollbacks import CLOCK_ERROR_MS, UPTIME_ERROR_MS
 from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
 
@@ -26,9 +26,6 @@ MAX_AGE_MS = 15 * 60_000
 MAX_RESTARTS = 2
 RESTARTS_MS = 10 * 60_000
 """More restarts than that within this time are a crash loop, which the jobs may be causing."""
-
-UPTIME_ERROR_MS = 2_000
-"""The server reports its uptime in whole seconds."""
 
 MAX_OVERLAP_MS = 10 * 60_000
 """How long a platform may run a new server before it stops the old one."""

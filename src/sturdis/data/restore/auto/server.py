@@ -12,7 +12,7 @@ from sturdis.access.redis.masters import Masters
 from sturdis.data.archive import rollbacks
 from sturdis.data.archive.losses import MARKS
 from sturdis.data.archive.restores import Outage
-from sturdis.data.restore.auto.decision import UPTIME_ERROR_MS, Contents, ServerFacts
+from sturdis.data.restore.auto.decision import Contents, ServerFacts
 from sturdis.errors import SturdisError, TargetError, UsageError
 from sturdis.model import replies
 from sturdis.model.bullmq.layout import SCHEDULED, Owners
@@ -29,9 +29,6 @@ PERMISSIONS = (
 )
 """What a restore needs in addition to the permissions of a backup."""
 
-MAX_UPTIME_SECONDS = 15 * 365 * 86_400
-"""Some proxies report the Unix time as their uptime."""
-
 SAMPLED_KEYS = 1_000
 
 
@@ -41,12 +38,10 @@ def facts(link: Link, *, with_flushes: bool = False) -> ServerFacts | None:
     if isinstance(info, Unseen) or not info.get("run_id"):
         return None
     loaded = info.get("rdb_last_load_keys_loaded", "")
-    uptime = info.get("uptime_in_seconds", "")
-    is_plausible = uptime.isdecimal() and int(uptime) < MAX_UPTIME_SECONDS
     inherited_id = info.get("master_replid2", "")
     return ServerFacts(
         run_id=info["run_id"],
-        started_ms=clock.now_ms() - 1000 * int(uptime) if is_plausible else None,
+        started_ms=rollbacks.find_start_ms(info, clock.now_ms()),
         is_ready=info.get("loading", "0") == "0" and info.get("role", "master") == "master",
         replication_id=info.get("master_replid", ""),
         offset=replies.number(info, "master_repl_offset"),
@@ -90,7 +85,7 @@ def is_running(server: Reached, run_id: str) -> bool:
 
 def sample_contents(link: Link, outage: Outage) -> Contents:
     """Look for data that the application cannot have written since an outage began."""
-    since_ms = outage.last_contact.answered_ms - UPTIME_ERROR_MS
+    since_ms = outage.last_contact.answered_ms - rollbacks.UPTIME_ERROR_MS
     has_older_data = False
     try:
         with Masters(link) as masters:

@@ -17,7 +17,7 @@ from sturdis.access.bullmq.spill import spill
 from sturdis.access.local import clock
 from sturdis.data.archive.exports import live, storage
 from sturdis.data.archive.exports.journal import segments
-from sturdis.data.archive.exports.ledger import evidence, job_table, lag, lost_again
+from sturdis.data.archive.exports.ledger import evidence, job_table, lag, lost_again, restarts
 from sturdis.data.archive.exports.ledger.job_table import JobTable, NotUnchangedError
 from sturdis.data.archive.exports.ledger.lag import Coverage, Lag
 from sturdis.data.archive.exports.ledger.lookahead import folded
@@ -88,7 +88,7 @@ def until_export(
     names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
 
     def compare(unchanged: Collection[Queue]) -> Findings:
-        with _opened(base, later.only_db, later.counters.run_ids) as table:
+        with _opened(base, later.only_db, server, later.counters.run_ids) as table:
             for name in unchanged:
                 table.entry(name).is_unchanged = True
             if table.changed:
@@ -121,7 +121,7 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
     def compare(base: Record) -> Findings:
-        with _opened(base, only_db, live.run_ids(server.masters)) as table:
+        with _opened(base, only_db, server, live.run_ids(server.masters)) as table:
             table.load(storage.lines(store, table.base))
             is_running, coverage = _await_archiver(store, table, server)
             states, coverage = _see_now(store, table, server, coverage)
@@ -242,10 +242,13 @@ def _await_journal(
 
 
 @contextmanager
-def _opened(base: Record, only_db: int | None, run_ids: tuple[str, ...]) -> Iterator[JobTable]:
+def _opened(
+    base: Record, only_db: int | None, server: Paired, run_ids: tuple[str, ...]
+) -> Iterator[JobTable]:
     with spill(job_table.SCHEMA) as database:
         table = JobTable(database, base, only_db)
-        table.has_restarted = bool(base.run_ids and run_ids) and base.run_ids != run_ids
+        if base.run_ids and run_ids and base.run_ids != run_ids:
+            table.restart = restarts.describe_restart(server, run_ids)
         yield table
 
 

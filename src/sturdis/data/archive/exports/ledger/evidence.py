@@ -147,9 +147,9 @@ def _is_untouched_since_restore(entry: QueueEntry) -> bool:
 
 
 def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
-    """Return whether the server has a job from before the first gap that was not restored."""
+    """Return whether the server has kept a job of the export, or from before a restart."""
     # Only a restart's gap is exact. Bull's deletions are noticed after later jobs have been read.
-    step = entry.first_gap_step if table.has_restarted else 0
+    step = table.restart.find_step(entry) if table.restart else 0
     is_older = "(is_exported OR (step BETWEEN 1 AND ? AND timestamp IS NOT NULL))"
     condition = f"presence != '' AND {is_older} AND mark = '' LIMIT 1"
     return bool(table.select(entry, "1", condition, step).fetchone())

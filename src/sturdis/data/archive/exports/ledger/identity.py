@@ -25,6 +25,19 @@ class IdOwner(NamedTuple):
     state: str
 
 
+class Restart(NamedTuple):
+    """What is known about a server process that has replaced the exported one."""
+
+    earliest_ms: int = 0
+    """It was not running before this time."""
+    is_empty: bool = False
+    """Whether it is known to have started without any key."""
+
+    def find_step(self, entry: QueueEntry) -> int:
+        """Return the step of the gap that it has left in a queue; 0 if there is none yet."""
+        return next((gap.step for gap in entry.gaps if gap.time_ms >= self.earliest_ms), 0)
+
+
 def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
     """Return whether a change belongs to a new job that reuses the ID of `owner`."""
     if not change.added:
@@ -39,10 +52,12 @@ def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
     return order(change.added) > order(last)
 
 
-def contradicts(change: Change, job: JobLine) -> bool:
-    """Return whether a message of Bull cannot be about a job in its last known state."""
+def contradicts(change: Change, job: JobLine, restart: Restart) -> bool:
+    """Return whether a message of Bull cannot be about a job from before a restart."""
     if change.fields:
         return change.fields["timestamp"] != job.fields["timestamp"]
+    if restart.is_empty and restart.earliest_ms:
+        return True
     if job.state == "delayed":
         return float(job.place) / DELAY_UNIT > order(change.event)[0]
     return bool(change.added) and job.state in ("waiting", "paused")

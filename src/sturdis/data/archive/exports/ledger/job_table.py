@@ -103,8 +103,8 @@ class JobTable:
         self.file = f"{base.time_ms:x}"
         """The file id that a restore writes into its marks for jobs from this table."""
         self.step = 0
-        self.has_restarted = False
-        """Whether another server process answers than at the export. Set it before a replay."""
+        self.restart: identity.Restart | None = None
+        """Set before a replay if another server process answers than at the export."""
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._covers(state.name)):
             entry = self.entry(state.name)
@@ -301,11 +301,10 @@ class JobTable:
         if identity.is_new_job(entry, change, owner):
             return True
         # Bull's counter may have fallen in a restart, and caught up before anybody read it.
-        is_after_gap = any(gap.step > owner.step for gap in entry.gaps)
-        if not (self.has_restarted and entry.is_bull and is_after_gap):
+        if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
         job = self.job(entry, owner.serial)
-        return job is not None and identity.contradicts(change, job)
+        return job is not None and identity.contradicts(change, job, self.restart)
 
     def _owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
         """Return the known job that has the id of a change."""

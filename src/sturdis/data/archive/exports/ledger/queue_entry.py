@@ -65,11 +65,6 @@ class QueueEntry:
     """IDs of events before the first gap, `SAMPLE_MS` apart. They identify an older snapshot."""
 
     @property
-    def first_gap_step(self) -> int:
-        """The step of the first gap; 0 if there is none."""
-        return self.gaps[0].step if self.gaps else 0
-
-    @property
     def is_bull(self) -> bool:
         """Whether this is a Bull queue, whose events come by Pub/Sub instead of a stream."""
         return self.major == BULL and not self.cursor

@@ -112,8 +112,8 @@ def conclude(
         evidence.note_counters(
             table, entry, now.progress if now else None, is_followed=name in followed
         )
-    if table.has_restarted:
-        restarts.judge_bull_queues(table, later.queues.values(), later.counters, server)
+    if table.restart:
+        restarts.judge_bull_queues(table, table.restart, later.queues.values(), server)
         restarts.exclude_held_jobs(table, server)
     by_queue = _server_evidence(table, later, followed)
     for entry in table.changed.values():
@@ -226,7 +226,7 @@ def _server_evidence(
     """Return what the server as a whole shows about the missing jobs of each queue."""
     before = table.base.counters
     after = later.counters
-    has_restarted = table.has_restarted
+    has_restarted = table.restart is not None
     flushes = after.flushes_since(before)
     removals = after.removals_since(before)
     ends = sum(entry.ends for entry in table.entries.values())  # each takes one LREM

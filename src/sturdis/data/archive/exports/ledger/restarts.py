@@ -1,7 +1,7 @@
 """Works out what a restart or a failover did to the queues in a job table."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, islice
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from sturdis.data.archive.exports.ledger import evidence, identity
 from sturdis.data.archive.exports.ledger.job_table import JobTable
 from sturdis.data.archive.exports.ledger.queue_entry import QueueEntry
 from sturdis.data.archive.exports.live import Paired
-from sturdis.data.archive.exports.records import Counters, QueueState
+from sturdis.data.archive.exports.records import QueueState
 from sturdis.data.archive.rollbacks import Cutoff, EarlierJob, Presence, identify_job
 from sturdis.data.archive.stores.store import Store
 from sturdis.errors import suppress_codes
@@ -27,8 +27,20 @@ SEARCHED_EXPORTS = 60
 CHECKED_EVENTS = 10
 
 
+def describe_restart(server: Paired, run_ids: Collection[str]) -> identity.Restart:
+    """Return what INFO shows about the start of these server processes, if they still run."""
+    infos = live.infos(server.masters)
+    if not all(info.get("run_id") in run_ids for info in infos):
+        return identity.Restart()
+    started_ms = min(rollbacks.find_start_ms(info, clock.now_ms()) or 0 for info in infos)
+    return identity.Restart(
+        earliest_ms=max(0, started_ms - rollbacks.UPTIME_ERROR_MS),
+        is_empty=all(map(rollbacks.has_started_empty, infos)),
+    )
+
+
 def judge_bull_queues(
-    table: JobTable, states: Iterable[QueueState], counters: Counters, server: Paired
+    table: JobTable, restart: identity.Restart, states: Iterable[QueueState], server: Paired
 ) -> None:
     """Record for each queue of Bull whether the restart lost jobs, and which ones it cannot have.
 
@@ -37,17 +49,13 @@ def judge_bull_queues(
     entries = [entry for entry in table.changed.values() if entry.is_bull]
     if not entries:
         return
-    infos = live.infos(server.masters)
-    started_empty = all(
-        info.get("run_id") in counters.run_ids and rollbacks.has_started_empty(info)
-        for info in infos
-    )
-    if started_empty and not any(evidence.has_survivor(table, entry) for entry in entries):
+    if restart.is_empty and not any(evidence.has_survivor(table, entry) for entry in entries):
         for entry in entries:
             _record_loss(table, entry, "reset")
         return
 
     # A cancelled job looks like a lost one, unless something shows that the counter never fell.
+    infos = live.infos(server.masters)
     calls = live.infos(server.masters, "commandstats")
     increments = [*map(rollbacks.count_increments, infos, calls)]
     last_ids = {state.name: state.progress.last_id for state in states}
@@ -55,10 +63,13 @@ def judge_bull_queues(
     raised_cutoffs: dict[Queue, Cutoff] = {}
     for entry in entries:
         counter = last_ids.get(entry.name, 0)
-        cutoff = rollbacks.find_cutoff(_list_jobs(table, entry), counter)
+        step = restart.find_step(entry)
+        cutoff = rollbacks.find_cutoff(_list_jobs(table, entry, step), counter)
         cutoffs[entry.name] = cutoff
         if None not in increments:
-            cutoff = _raise_cutoff(table, entry, cutoff, counter - sum(filter(None, increments)))
+            cutoff = _raise_cutoff(
+                table, entry, step, cutoff, counter - sum(filter(None, increments))
+            )
         raised_cutoffs[entry.name] = cutoff
     from_aof = all(map(rollbacks.has_replayed_aof, infos))
     may_be_snapshot = not from_aof and rollbacks.fit_one_snapshot(cutoffs.values())
@@ -83,10 +94,12 @@ def judge_bull_queues(
             entry.gaps = [gap._replace(is_blind=True) for gap in entry.gaps]
 
 
-def _raise_cutoff(table: JobTable, entry: QueueEntry, cutoff: Cutoff, counter: int) -> Cutoff:
+def _raise_cutoff(
+    table: JobTable, entry: QueueEntry, step: int, cutoff: Cutoff, counter: int
+) -> Cutoff:
     """Return the bounds for a server that came back with at least this ID counter."""
     is_added = "NOT is_exported AND step < ?"
-    (added,) = table.select(entry, "count(*)", is_added, entry.first_gap_step).fetchone()
+    (added,) = table.select(entry, "count(*)", is_added, step).fetchone()
     exported = entry.exported.progress.last_id if entry.exported else 0
     has_every_job = counter >= exported + added + entry.passed
     return replace(
@@ -104,9 +117,9 @@ def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
         entry.gaps[-1] = entry.gaps[-1]._replace(kind=kind)
 
 
-def _list_jobs(table: JobTable, entry: QueueEntry) -> Iterator[EarlierJob]:
+def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[EarlierJob]:
     condition = "(is_exported OR step < ?) AND scheduler IS NULL AND mark = ''"
-    rows = table.select(entry, "serial, presence, is_displaced", condition, entry.first_gap_step)
+    rows = table.select(entry, "serial, presence, is_displaced", condition, step)
     for serial, is_present, is_displaced in rows:
         job = table.job(entry, serial)
         if job is None:
