@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -11,7 +12,7 @@ from tests.data.restore.auto_site import AutoSite
 from tests.support.archives import SETTINGS
 from tests.support.backup_sites import add, finish
 from tests.support.running import sturdis
-from tests.support.servers import start_server, wait_until
+from tests.support.servers import LOOPBACK, PATIENCE, start_server, wait_until
 
 pytestmark = [
     pytest.mark.slow,
@@ -68,7 +69,11 @@ def test_a_stack_restart_restores_what_cannot_have_run_and_leaves_the_rest_open(
         process.kill()
     site.server.kill()
 
+    proxy = socket.create_server((LOOPBACK, site.server.port))
+    proxy.settimeout(PATIENCE)
     with site.backup("--auto-restore", "--max-unobserved", "0s"):
+        with proxy:  # stands in for a proxy whose server has not started yet
+            proxy.accept()[0].close()
         site.come_back()
         result = site.await_result()
         assert (result["state"], result["jobs"], result["may_have_run"]) == ("restored", 8, 9)

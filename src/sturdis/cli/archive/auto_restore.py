@@ -57,7 +57,8 @@ def _is_starting(target: TargetRequest) -> bool:
     try:
         return live.is_loading(at_address(target))
     except TargetError as error:
-        return error.code == "target.unreachable"
+        # A proxy accepts the connection even if the server behind it is down.
+        return error.code in ("target.unreachable", "target.lost", "target.silent")
 
 
 def _print_notice(output: Output, notice: Notice) -> None:

@@ -256,7 +256,12 @@ def _locate(row: _Row, job: JobLine | None, entry: QueueEntry) -> Side | None:
     """Return whether a restarted server came back with a job of Bull; None for any other job."""
     if job is None or entry.cutoff is None or row.scheduler or row.mark:
         return None
-    return entry.cutoff.locate(*identify_job(job))
+    number, timestamp = identify_job(job)
+    side = entry.cutoff.locate(number, timestamp)
+    # A job with its ID has run since, and no new job can have had that ID.
+    if side == "unknown" and row.is_displaced and 0 < number < entry.kept_number:
+        return "kept"
+    return side
 
 
 def _add_unfinished(

@@ -303,6 +303,10 @@ class JobTable:
         # Bull's counter may have fallen in a restart, and caught up before anybody read it.
         if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
+        # A job that was added during the gap shows only by its end, like one that has survived.
+        has_counter_fallen = self._last_accident(entry) > owner.step
+        if has_counter_fallen and change.id.isdecimal() and not change.fields:
+            return True
         job = self.job(entry, owner.serial)
         return job is not None and identity.contradicts(change, job, self.restart)
 

@@ -61,6 +61,8 @@ class QueueEntry:
     """Whether any restore has written to it."""
     cutoff: Cutoff | None = None
     """For Bull after a restart, which jobs the server can have come back with."""
+    kept_number: int = 0
+    """With a `cutoff`, the restarted server cannot have generated any ID below this one."""
     sampled_events: list[str] = field(default_factory=list)
     """IDs of events before the first gap, `SAMPLE_MS` apart. They identify an older snapshot."""
 

@@ -71,6 +71,7 @@ def judge_bull_queues(
                 table, entry, step, cutoff, counter - sum(filter(None, increments))
             )
         raised_cutoffs[entry.name] = cutoff
+        entry.kept_number = cutoff.kept_number
     from_aof = all(map(rollbacks.has_replayed_aof, infos))
     may_be_snapshot = not from_aof and rollbacks.fit_one_snapshot(cutoffs.values())
     for entry in entries:
