@@ -95,7 +95,10 @@ def read_risk(address: Address) -> Risk | None:
         info = reply
         if servers.is_dragonfly(info) or info.get("cluster_enabled") == "1":
             return None
-        if info.get("aof_enabled") != "1":  # otherwise, avoid needless entries in the ACL log
+        # The documented ACL user lacks CONFIG, and each attempt would show in the ACL log.
+        is_restricted = address.username not in (None, "", "default")
+        is_safe_by_default = assess_risk(info, {}) is None
+        if info.get("aof_enabled") != "1" and not (is_restricted and is_safe_by_default):
             settings = link.call_all([("CONFIG", "GET", name) for name in SETTINGS])
             config = {pair[0]: pair[1] for pair in map(replies.texts, settings) if pair[1:]}
     return assess_risk(info, config)
