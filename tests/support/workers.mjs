@@ -38,7 +38,12 @@ const briefly = () => new Promise((done) => setTimeout(done, 20));
 const { queue: flowing } = await serve(now, 'flowing', briefly, { concurrency: 10 });
 const some = new (older('bull'))('bull-3', { redis: { host: '127.0.0.1', port } });
 quiet(some).process(async () => {});
-for (let job = 0; job < 5; job += 1) await some.add({});
+// Bull fetches a job and locks it in two steps. Killing the server between them would stall the job.
+for (let job = 0; job < 5; job += 1) {
+  const completed = new Promise((done) => some.once('completed', done));
+  await some.add({});
+  await completed;
+}
 const flow = async () => { // never more than a few jobs, also while the worker reconnects
   if ((await flowing.getWaitingCount()) < 5) await flowing.add('job', {});
 };
