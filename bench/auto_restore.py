@@ -115,9 +115,9 @@ def report_downtimes(mode: str) -> bool:
             measure(mode, DOWNTIME_JOBS, settings=settings, downtime=downtime).all_back
             for downtime in DOWNTIMES
         ]
-        each = ", ".join(f"{seconds:.1f}" for seconds in times)
+        durations = ", ".join(f"{seconds:.1f}" for seconds in times)
         setup = " ".join(settings) or "default settings"
-        name = f"{mode}, {setup}: {DOWNTIME_JOBS:,} jobs, from PONG ({each})"
+        name = f"{mode}, {setup}: {DOWNTIME_JOBS:,} jobs, from PONG ({durations})"
         results.append(at_most(name, max(times), MAX_SECONDS, "s"))
     return all(results)
 

@@ -93,7 +93,7 @@ class LatencyProxy(TcpProxy):
         with contextlib.suppress(OSError):
             for due, data in iter(in_flight.get, None):
                 if (seconds := due - time.monotonic()) > 0:
-                    time.sleep(seconds)
+                    time.sleep(seconds)  # this is the simulated latency, not a wait for an event
                 sink.sendall(data)
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_RDWR)

@@ -107,37 +107,39 @@ class Situation(Struct, frozen=True, kw_only=True):
 def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
     """Return the record of a restore that is `started`, or that is `skipped` with a reason."""
     server = situation.server
-    outage = situation.outages[-1]
+    newest_outage = situation.outages[-1]
     losses = situation.losses
-    outages = {outage, *losses.values()}
+    outages = {newest_outage, *losses.values()}
     came_back = find_state(situation)
     restarts_ms = {record.run_id: record.time_ms for record in situation.records}
-    restarts_ms |= {each.run_id: each.answered_ms for each in situation.outages}
-    current_ms = min(each.last_contact.current_ms for each in outages)
+    restarts_ms |= {outage.run_id: outage.answered_ms for outage in situation.outages}
+    current_ms = min(outage.last_contact.current_ms for outage in outages)
     reason = (
         deletion_since_start(server)
-        or _find_other_explanation(came_back, server, outage)
+        or _find_other_explanation(came_back, server, newest_outage)
         or _check_timing(current_ms, [*restarts_ms.values()], situation.now_ms)
     )
-    too_long = [each for each in outages if each.last_contact.unobserved_ms > max_unobserved_ms]
+    too_long = [
+        outage for outage in outages if outage.last_contact.unobserved_ms > max_unobserved_ms
+    ]
     record = AutoRestore(
         run_id=server.run_id,
         time_ms=situation.now_ms,
         state="skipped" if reason else "started",
-        cause=find_cause(server, outage),
+        cause=find_cause(server, newest_outage),
         losses=tuple(dict.fromkeys(loss.short_id for loss in losses)),
         points=tuple(dict.fromkeys((*(loss.point for loss in losses), *situation.points))),
         queues=tuple(dict.fromkeys(queue for loss in losses for queue in loss.queues)),
         jobs=sum(loss.jobs or 0 for loss in losses),
         is_older=came_back == "older",
         started_empty=server.started_empty and all(loss.came_back != "older" for loss in losses),
-        unobserved_ms=max(each.last_contact.unobserved_ms for each in outages),
-        doubtful_until_ms=max((each.answered_ms for each in too_long), default=0),
+        unobserved_ms=max(outage.last_contact.unobserved_ms for outage in outages),
+        doubtful_until_ms=max((outage.answered_ms for outage in too_long), default=0),
         reason=reason,
     )
     for previous in situation.records:
-        if previous.run_id == outage.last_contact.run_id:
-            record = _inherit(record, previous, outage)
+        if previous.run_id == newest_outage.last_contact.run_id:
+            record = _inherit(record, previous, newest_outage)
     return record
 
 
@@ -146,8 +148,7 @@ def _inherit(record: AutoRestore, previous: AutoRestore, outage: Outage) -> Auto
     is_interrupted = previous.state == "started"
     if is_interrupted:
         points = tuple(dict.fromkeys((*record.points, *previous.points)))
-        started_empty = record.started_empty and previous.started_empty
-        record = replace(record, points=points, started_empty=started_empty, is_resumed=True)
+        record = replace(record, points=points, is_resumed=True)
     # Jobs that it has withheld may be part of the new loss, and must be withheld again.
     is_recent = outage.last_contact.current_ms - previous.time_ms < BACKED_UP_MS
     if is_interrupted or (previous.may_have_run and is_recent):

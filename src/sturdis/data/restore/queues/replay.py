@@ -172,7 +172,11 @@ class Replay:
         with self._scratch(start) if isinstance(start, AtOffset) else nullcontext(start) as link:
             self._read_after_gap(link, crossings)
 
-        doubtful = {queue: each for queue, each in crossings.items() if each.went_back is not False}
+        doubtful = {
+            queue: crossing
+            for queue, crossing in crossings.items()
+            if crossing.went_back is not False
+        }
         if unloaded := [queue for queue in doubtful if doubtful[queue].export_before is None]:
             with self._scratch(end) as link:
                 for queue in unloaded:

@@ -75,7 +75,7 @@ def _row_of(table: JobTable, entry: QueueEntry, job: JobLine) -> tuple[int, byte
 
 
 def _is_known(table: JobTable, entry: QueueEntry, line: QueuePart) -> bool:
-    """Return whether the journal shows that a job was restored after the export."""
+    """Return whether the change log shows that a job was restored after the export."""
     row = _row_of(table, entry, line) if isinstance(line, JobLine) else None
     # An exported job is from a restore that left out the others, since the loss is still open.
     condition = "serial = ? AND NOT is_exported"

@@ -192,7 +192,7 @@ def has_own_data(
 
 
 def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, str]]:
-    """Yield IDs of events from before the restart: the journal's, then those of exports."""
+    """Yield IDs of events from before the restart: the change log's, then those of exports."""
     for name, entry in table.entries.items():
         for event in entry.sampled_events:
             yield name, event

@@ -368,7 +368,9 @@ class _Reader:
         """Complete the comparisons of the queues without events after a restart."""
         first = self._chain.snapshots[0]
         record = segments.read_record(self._store, self._chain, first)
-        has_proof = any(each.went_back and each.survivors for each in comparisons.values())
+        has_proof = any(
+            comparison.went_back and comparison.survivors for comparison in comparisons.values()
+        )
         for queue, comparison in comparisons.items():
             if comparison.events is not None or not comparison.gone:
                 continue
@@ -379,7 +381,7 @@ class _Reader:
             if (record.from_aof is True or has_kept_counter) and not has_proof:
                 comparison.lacks_newer_job = False
                 comparison.lacks_future_job = False
-        cutoffs = [each.cutoff for each in comparisons.values() if each.cutoff]
+        cutoffs = [comparison.cutoff for comparison in comparisons.values() if comparison.cutoff]
         if not rollbacks.fit_one_snapshot(cutoffs):
             for comparison in comparisons.values():
                 comparison.lacks_future_job = False
