@@ -1,4 +1,5 @@
-# The image of Sturdis; docs/install.md. Any Debian with Python 3.11 or newer serves as the base.
+# The Sturdis container image; see docs/install.md.
+# BASE can be any Debian image with Python 3.11 or newer.
 ARG BASE=docker.io/library/python:3.13-slim
 
 FROM ${BASE} AS build
@@ -10,7 +11,8 @@ RUN /opt/sturdis/bin/pip install --no-cache-dir --no-compile --no-deps --only-bi
 COPY pyproject.toml README.md LICENSE ./
 COPY scripts/build_backend.py scripts/
 COPY src src
-# Compiled here, since the root of a container is read-only; by hash, since images keep no times.
+# Precompile the bytecode, because the container's root file system is read-only.
+# Use hash-based .pyc files, because images do not preserve modification times.
 RUN /opt/sturdis/bin/pip install --no-cache-dir --no-compile --no-deps --no-build-isolation . \
     && /opt/sturdis/bin/pip uninstall --quiet --yes flit_core setuptools pip \
     && /opt/sturdis/bin/python3 -m compileall -q --invalidation-mode unchecked-hash /opt/sturdis/lib
@@ -18,7 +20,7 @@ RUN /opt/sturdis/bin/pip install --no-cache-dir --no-compile --no-deps --no-buil
 FROM ${BASE}
 WORKDIR /work
 COPY --from=build /opt/sturdis /opt/sturdis
-# A new volume for the state of `watch` takes its owner from this folder.
+# A new volume for the state of `sturdis watch` inherits its owner from this directory.
 COPY --from=build --chown=65532:65532 /build/state /var/lib/sturdis
 ENV PATH=/opt/sturdis/bin:/usr/local/bin:/usr/bin:/bin HOME=/tmp PYTHONDONTWRITEBYTECODE=1
 USER 65532:65532

@@ -1,4 +1,4 @@
-# `make up` runs the Redis, `make test` proves it. Works with GNU make 3.81 (macOS) and newer.
+# Run `make help` to list the targets. Works with GNU make 3.81 (macOS) and newer.
 RUN := .venv/bin
 ARGS ?=
 TESTS ?=
@@ -7,42 +7,50 @@ ALL ?=
 PARALLEL := --dist loadgroup --no-loadscope-reorder
 LOCAL := --ignore=tests/cluster --ignore=tests/npm --ignore=tests/site
 
-# Two installs into one .venv would meet.
+# Parallel installs into one .venv would conflict.
 .NOTPARALLEL:
-.PHONY: help up render npm test-npm test test-all test-setup coverage tiers check lint format docs site test-site bench drill-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
+.PHONY: help up render npm test-npm test test-all test-setup coverage tiers check lint format docs site test-site bench drill-record repair-record picture lock clean cluster cluster-env cluster-fail cluster-cut cluster-return cluster-down cluster-build cluster-images test-cluster
 
 help:
-	@echo "make up       run the deployment on this machine (ARGS='--port 6380' passes options on)"
-	@echo "make render   render apps/sturdis.yaml into apps/infrastructure, for this clone's origin"
-	@echo "make test     run the quick tests, and each command's main job (TESTS=path: only those)"
-	@echo "make test-all run the slow tests, too (THOROUGH=1: and the exhaustive ones)"
-	@echo "make test-setup only install what make test needs"
-	@echo "make coverage run the quick tests with branch coverage (ALL=1: the slow tests too)"
-	@echo "make tiers    say what this machine lacks for some tests, and how to get it"
-	@echo "make check    format check, ruff, mypy on the source, import-linter, then make test"
-	@echo "make lint     what make check does before the tests"
-	@echo "make format   format the code"
-	@echo "make docs     regenerate the reference pages and apps/infrastructure from the code"
-	@echo "make site     build the documentation site into dist/site"
-	@echo "make test-site build the site, and test its links and its search in Chromium"
-	@echo "make bench    measure start-up and overhead against the bare server, in the same run"
-	@echo "make drill-record  thousands of faults, an hour; writes docs/drill-record.md"
-	@echo "make repair-record   damage folders and count the jobs that repair keeps (docs/drill-record.md)"
-	@echo "make picture  draw the pictures in the README and the manual from real runs"
-	@echo "make npm      build the npm packages into dist/npm (ARGS=linux-x64: for that platform only)"
-	@echo "make test-npm build them for Linux x64, and try them in a root without Python"
-	@echo "make lock     renew requirements/*.txt, and say what changed (needs uv)"
-	@echo "make clean    remove what make made"
-	@echo "A Kubernetes of four nodes on this machine, as root (docs/cluster-tier.md):"
-	@echo "make cluster         start it, or what of it does not run (GITOPS=1: build Argo CD, too)"
-	@echo "make cluster-env     what a shell is told of it: eval \"\$$(make -s cluster-env)\""
-	@echo "make test-cluster    the tests on it, or on the cluster of KUBECONFIG (ONLY=word or path)"
-	@echo "make cluster-fail    crash a node (NODE=node1)"
-	@echo "make cluster-cut     cut a node off"
-	@echo "make cluster-return  undo either"
-	@echo "make cluster-down    end it"
-	@echo "make cluster-build   only build its binaries"
-	@echo "make cluster-images  only make the tests' images, and print their paths"
+	@echo "Run Sturdis:"
+	@echo "  make up              start a local Redis (pass options with ARGS='--port 6380')"
+	@echo "  make render          render apps/sturdis.yaml into apps/infrastructure for your Git remote"
+	@echo
+	@echo "Contribute:"
+	@echo "  make test            run the quick tests (TESTS=path selects a file or directory)"
+	@echo "  make test-all        also run the slow tests (THOROUGH=1 adds the exhaustive tests)"
+	@echo "  make lint            check formatting, and run ruff, mypy and import-linter"
+	@echo "  make check           run make lint and make test"
+	@echo "  make format          format the code"
+	@echo "  make coverage        run the quick tests with branch coverage (ALL=1 adds the slow tests)"
+	@echo "  make bench           run the benchmarks (ARGS=startup selects one)"
+	@echo "  make test-setup      install the test dependencies without running tests"
+	@echo "  make tiers           list missing optional test tools, and how to install them"
+	@echo "  make clean           remove .venv, node_modules, build output and caches"
+	@echo
+	@echo "Edit the documentation:"
+	@echo "  make docs            regenerate the reference pages and apps/infrastructure"
+	@echo "  make site            build the documentation site into dist/site"
+	@echo "  make test-site       build the site, and test its links and search in Chromium"
+	@echo "  make picture         regenerate the screenshots from real runs"
+	@echo
+	@echo "Maintain and release:"
+	@echo "  make lock            upgrade requirements/*.txt, and print the changes (needs uv)"
+	@echo "  make npm             build the npm packages into dist/npm (ARGS=linux-x64 builds one)"
+	@echo "  make test-npm        build the Linux x64 npm package, and test it without Python"
+	@echo "  make drill-record    inject thousands of faults, and update docs/drill-record.md (an hour)"
+	@echo "  make repair-record   corrupt data directories, and count the jobs that repair recovers"
+	@echo
+	@echo "Test on a local four-node Kubernetes cluster (needs root; see docs/cluster-tier.md):"
+	@echo "  make cluster         start or resume the cluster (GITOPS=1 also builds Argo CD)"
+	@echo "  make cluster-env     print its environment variables: eval \"\$$(make -s cluster-env)\""
+	@echo "  make test-cluster    run the tests on it, or on KUBECONFIG's cluster (ONLY=keyword or path)"
+	@echo "  make cluster-fail    crash a node (NODE=node1)"
+	@echo "  make cluster-cut     disconnect a node from the network"
+	@echo "  make cluster-return  bring back a crashed or disconnected node"
+	@echo "  make cluster-down    stop the cluster"
+	@echo "  make cluster-build   only build the cluster's binaries"
+	@echo "  make cluster-images  only build the test images, and print their paths"
 
 .venv/runtime.stamp .venv/test.stamp .venv/dev.stamp: .venv/%.stamp: requirements/%.txt requirements/build.txt pyproject.toml
 	@scripts/venv $*
@@ -86,12 +94,12 @@ coverage: .venv/dev.stamp test-setup $(if $(ALL),examples/testing/node_modules/.
 tiers: .venv/test.stamp
 	@$(RUN)/python -m tests.tiers
 
-# A cluster of four nodes from Go modules; docs/cluster-tier.md.
+# A four-node Kubernetes cluster, built from Go modules; see docs/cluster-tier.md.
 MACHINE := $(RUN)/python -m tests.cluster.machine
 NODE ?= node1
 ONLY ?=
 PART ?=
-# Not empty: Argo CD and Prometheus' operator are built too, for the tests that start them.
+# Set GITOPS=1 to also build Argo CD and the Prometheus Operator, which some tests need.
 GITOPS ?=
 cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp tests/bullmq/node_modules/.stamp
 	@scripts/trixie-packages
@@ -108,8 +116,8 @@ cluster-down cluster-env:
 cluster-fail cluster-return cluster-cut:
 	@$(MACHINE) $(@:cluster-%=%) $(NODE)
 
-# ONLY is a path, or a word of the tests' names. Most tests wait for the cluster, hence the many processes;
-# those with sentinels take most of a core each, and run afterwards. PART=single or PART=sentinels runs one kind.
+# ONLY is a path, or a keyword in test names. Most tests spend their time waiting, so many run in parallel.
+# Sentinel tests use most of a core each, and run afterwards. PART=single or PART=sentinels runs one kind.
 single := -m "not sentinels" -n 7
 sentinels := -m sentinels -n 2
 test-cluster: .venv/dev.stamp examples/bullmq/node_modules/.stamp
@@ -145,11 +153,11 @@ test-site: .venv/dev.stamp site
 bench: .venv/dev.stamp
 	@$(RUN)/python -m bench $(ARGS)
 
-# Goes on where it was ended; ARGS="kill-9 --server redis-7.0 --fresh" takes one row again.
+# Resumes an interrupted run. ARGS="kill-9 --server redis-7.0 --fresh" repeats one row.
 drill-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 	@$(RUN)/python -m record $(ARGS)
 
-# Lines that docs/repair-record.jsonl has already are not made again.
+# Skips the cases that are already in docs/repair-record.jsonl.
 repair-record: .venv/dev.stamp examples/bullmq/node_modules/.stamp
 	@$(RUN)/python -m tests.data.repair.record $(ARGS)
 

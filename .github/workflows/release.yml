@@ -16,22 +16,22 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - name: The tag is the version of the code
+      - name: Check that the tag matches the package version
         run: test "$GITHUB_REF_NAME" = "v$(PYTHONPATH=src python3 -c 'import sturdis; print(sturdis.__version__)')"
-      - name: The changelog has a section for the release notes
+      - name: Check that the changelog has a section for this release
         run: |
           grep --fixed-strings --line-regexp "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server python3-venv
-      - run: sudo systemctl stop redis-server # examples of the manual listen on its port
+      - run: sudo systemctl stop redis-server # the documentation examples need port 6379
       - run: make lint
       - run: THOROUGH=1 make test-all
-      - name: Wheel and source archive, the same bytes for the same commit
+      - name: Build a reproducible wheel and source distribution
         run: |
           SOURCE_DATE_EPOCH=$(git log -1 --format=%ct)
           export SOURCE_DATE_EPOCH
           .venv/bin/python scripts/build_release.py "$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" "$GITHUB_REF_NAME"
           scripts/sbom > dist/sbom.json
-      - name: The wheel installs, and answers
+      - name: Smoke-test the wheel
         run: |
           python3 -m venv /tmp/installed
           /tmp/installed/bin/pip install --quiet dist/*.whl
@@ -47,7 +47,7 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends python3-venv
       - run: REPOSITORY="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" make npm
-      - name: The packages install, and answer
+      - name: Smoke-test the npm packages
         run: |
           version=${GITHUB_REF_NAME#v}
           mkdir /tmp/installed && cd /tmp/installed
@@ -56,7 +56,7 @@ jobs:
       - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with: { name: npm, path: dist/npm, if-no-files-found: error, overwrite: true }
 
-  # npm knows this job as a trusted publisher. That needs npm 11, and the permission to publish directly.
+  # This job is a trusted publisher on npm, which requires npm 11 and permission to publish directly.
   npm:
     needs: build-npm
     runs-on: ubuntu-24.04
@@ -70,7 +70,7 @@ jobs:
       - run: npx --yes --package npm@11 -- python3 scripts/publish.py npm npm/*.tgz
         env: { NPM_CONFIG_PROVENANCE: "true" }
 
-  # PyPI knows this job by the workflow and the environment, so there is no password. It signs, too.
+  # This job is a trusted publisher on PyPI, so it needs no password. It also signs the files.
   pypi:
     needs: build
     runs-on: ubuntu-24.04
@@ -91,7 +91,7 @@ jobs:
     permissions: { attestations: write, contents: read, id-token: write, packages: write }
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
-      - name: Build for both processors, try it, and push it without a tag
+      - name: Build the image for amd64 and arm64, test it, and push it untagged
         id: push
         env: { TOKEN: "${{ github.token }}" }
         run: |
@@ -131,7 +131,7 @@ jobs:
         with: { name: dist, path: dist }
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with: { name: npm, path: npm }
-      - name: The release's section of the changelog becomes its notes
+      - name: Create the GitHub release, with notes from the changelog
         env: { GH_TOKEN: "${{ github.token }}" }
         run: |
           awk -v wanted="${GITHUB_REF_NAME#v}" '/^## / { on = $2 == wanted; next } on' CHANGELOG.md > notes.md

@@ -19,7 +19,7 @@ jobs:
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
-      - name: Install Redis, and leave port 6379 to the examples of the manual
+      - name: Install Redis, and keep port 6379 free for the documentation examples
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends python3-venv redis-server

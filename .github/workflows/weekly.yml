@@ -1,5 +1,5 @@
-# All that a hosted runner can do. The test cluster, the trials of the image and of the npm package,
-# and the packages of trixie need root on Debian, so only .ci/run has them.
+# Everything that can run on a hosted runner. The cluster, image and npm package tests and the
+# Debian trixie packages need root on Debian, so they run only in .ci/run.
 name: weekly
 on:
   schedule:
@@ -26,14 +26,14 @@ jobs:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with: { persist-credentials: false }
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-      - name: Install Ubuntu's packages, leave port 6379 free, and let tests mount small disks
+      - name: Install Ubuntu packages, leave port 6379 free, and let tests mount small disks
         run: |
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends age bubblewrap busybox-static haproxy \
             nftables python3-venv redis-server shellcheck strace zstd
           sudo systemctl stop redis-server haproxy
           sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
-      - name: Install the tests' tools
+      - name: Install the test tools
         run: |
           make .venv/dev.stamp {examples/bullmq,examples/testing,tests/bullmq}/node_modules/.stamp
           for tool in azurite checkov compose minio servers; do "scripts/$tool"; done
