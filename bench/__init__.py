@@ -1,1 +1,1 @@
-"""Measurements against the bare tool in the same run: `make bench`."""
+"""Benchmarks that compare Sturdis with a baseline in the same run: `make bench`."""

@@ -1,8 +1,8 @@
-"""`make bench`: what Sturdis costs over the bare tool, measured in pairs in the same run.
+"""`make bench`: measure the overhead of Sturdis against a baseline in the same run.
 
-Prints every figure with its limit and exits 1 when one is not kept. Pairs are interleaved, so that
-a machine that slows down slows both. `make bench ARGS=startup` runs one of them.
-Only `live` takes options: `make bench ARGS="live --help"`.
+Prints each measurement with its limit, and exits with 1 if any limit is exceeded. Runs are
+interleaved, so that machine load affects both sides equally. Use `make bench ARGS=startup` to run a
+single benchmark. Only `live` takes options: `make bench ARGS="live --help"`.
 """
 
 import os
@@ -50,11 +50,11 @@ BENCHES: Mapping[str, Callable[[], bool]] = {
 }
 
 PARTS: Mapping[str, Callable[[], bool]] = {"remove": queues.run_remove}
-"""Parts of the benchmarks above, which run by themselves only when they are named."""
+"""Subsets of the benchmarks above that can be selected by name."""
 
 
 def main(names: list[str]) -> int:
-    """Run the benches named, or all; 1 when a limit is not kept."""
+    """Run the given benchmarks, or all of them. Return 1 if any limit is exceeded."""
     os.environ.pop("STURDIS_TARGET", None)
     if names[:1] == ["live"] and any(name.startswith("-") for name in names):
         return 0 if live.run(*names[1:]) else 1

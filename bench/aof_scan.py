@@ -1,4 +1,4 @@
-"""How fast `repair` finds what is whole in what BullMQ wrote, against redis-check-aof."""
+"""Compare the speed of the AOF scan in `repair` with redis-check-aof."""
 
 import mmap
 import shutil
@@ -12,11 +12,11 @@ from bench.scan import LEAST_RATIO, written_by_bullmq
 from sturdis.data.repair import regions, units
 
 PAIRS = 10
-"""Fewer than for the guard's scan, of which this one is a part: it also knows the commands."""
+"""Fewer pairs than for the startup AOF check, whose scan overlaps with this one."""
 
 
 def run() -> bool:
-    """Measure and print; tell whether the limit is kept."""
+    """Run the benchmark and return whether it passed."""
     checker = shutil.which("redis-check-aof")
     if checker is None:
         print("aof_scan: no redis-check-aof on PATH, nothing to compare with")
@@ -38,7 +38,7 @@ def run() -> bool:
 
 
 def parted(path: Path) -> None:
-    """Part a whole file as `repair` does.
+    """Split an intact AOF into regions, as `repair` does.
 
     Raises:
         ValueError: It is not whole.

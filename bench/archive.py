@@ -1,4 +1,4 @@
-"""What an archive costs its server, and restores against the bare server loading the same data.
+"""Benchmark the server overhead of a backup, and restore time against a plain load.
 
 `python -m bench.archive MEGABYTES…` restores other amounts of data.
 """
@@ -32,14 +32,14 @@ from sturdis.model import replies
 from sturdis.model.spec import Memory, Spec
 
 MOST_CPU = 120
-"""Per cent of the CPU time that the server takes for a job without an archive."""
+"""The server's CPU time per job, as a percentage of the time without a backup."""
 
 MOST_TIME = {100: 260, 1000: 180}
-"""Per cent of the time in which the server loads the same files, by megabytes of data: the start
-of Sturdis counts for more in a small restore."""
+"""Restore time as a percentage of the server's load time, by data size in MB. Startup overhead
+matters more in a small restore."""
 
 MOST_RESTORE_CPU = {100: 610, 1000: 530}
-"""Per cent of the CPU time of that load, for Sturdis and its scratch server."""
+"""CPU time of Sturdis and its temporary server, as a percentage of a plain load."""
 
 MOST_MEMORY, MOST_ARCHIVER_MEMORY = 150, 100
 """Peak resident megabytes of `restore` or `archive log`, and of the archiver in a burst."""
@@ -55,7 +55,7 @@ ROOMY = Spec(memory=Memory(limit="8Gi"))
 
 
 def run(*megabytes: int) -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     server = shutil.which("redis-server") or binaries.find_embedded()
     if server is None:
         print("archive: no server on this machine")
@@ -69,7 +69,7 @@ def run(*megabytes: int) -> bool:
 
 
 def cpu(server: str) -> bool:
-    """Compare the CPU time that both servers take for jobs of BullMQ."""
+    """Compare the server's CPU time per BullMQ job with and without a backup."""
     if not has_bullmq():
         print("did not run: BullMQ under Node is not there")
         return True
@@ -111,15 +111,15 @@ def has_snapshot(store: str) -> bool:
 
 
 def stored(link: Link) -> int | None:
-    """Return up to where all is archived; None: there is no archiver yet."""
+    """Return the replication offset of the backup, or None if no backup is running yet."""
     info = client.info(link, "replication")
     return archive.stored_offset(info) if isinstance(info, dict) else None
 
 
 def cost_of_jobs(load: Callable[[int], Done], server: Bare) -> Iterator[float]:
-    """Load a server with BullMQ each time, and yield its CPU time for a job.
+    """Run the BullMQ load repeatedly, and yield the server's CPU time per job.
 
-    What it does for the archive afterwards, while others have their turn, is counted at the next.
+    Backup work that happens between runs counts toward the next run.
     """
     before = used(server)
     while True:
@@ -129,24 +129,24 @@ def cost_of_jobs(load: Callable[[int], Done], server: Bare) -> Iterator[float]:
 
 
 def used(server: Bare) -> float:
-    """Return the CPU time of a server in seconds, without that of its forks."""
+    """Return the server's CPU time in seconds, excluding child processes."""
     with Link(server.address) as link:
         info = replies.parse(replies.text(link.call("INFO", "cpu")))
     return float(info["used_cpu_user"]) + float(info["used_cpu_sys"])
 
 
 class Cost(NamedTuple):
-    """What a process took."""
+    """The time and memory used by a process."""
 
     wall: float
     cpu: float
-    """Seconds, with its children."""
+    """CPU time in seconds, including child processes."""
     megabytes: float = 0.0
-    """Its peak resident memory, without its children."""
+    """Peak resident memory, excluding child processes."""
 
 
 class Trial(NamedTuple):
-    """The costs of one round, side by side."""
+    """The resource usage of each step in a restore trial."""
 
     loading: Cost
     to_folder: Cost
@@ -155,7 +155,7 @@ class Trial(NamedTuple):
 
 
 def restores(server: str, megabytes: int) -> bool:
-    """Compare restores with the start of the same server on the files that one has made."""
+    """Compare the cost of a restore with the cost of loading the restored files."""
     with tempfile.TemporaryDirectory() as folder:
         store = Path(folder, "archive").as_uri()
         burst = make_archive(server, store, megabytes)
@@ -205,7 +205,7 @@ def trial(server: str, store: str, place: Path) -> Trial:
 
 
 def measured(command: Sequence[str]) -> Cost:
-    """Run a command, which must succeed."""
+    """Run a command and return its resource usage, or raise if it fails."""
     peak = 0.0
 
     def run_it() -> None:
@@ -222,7 +222,7 @@ def measured(command: Sequence[str]) -> Cost:
 
 
 def timed(work: Callable[[], None]) -> Cost:
-    """Return the time of some work, and the CPU time of the processes that it waits for."""
+    """Return the wall-clock time of a call and the CPU time of its child processes."""
     before = os.times()
     wall = wall_ms(work) / 1000
     after = os.times()
@@ -231,7 +231,7 @@ def timed(work: Callable[[], None]) -> Cost:
 
 
 def peak_megabytes(pid: int) -> float:
-    """Return a process's peak resident memory so far; 0 where the system does not say."""
+    """Return the peak resident memory of a process, or 0 if it is unavailable."""
     with contextlib.suppress(OSError):
         if found := re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text()):
             return int(found[1]) * 1024 / 1e6
@@ -239,7 +239,7 @@ def peak_megabytes(pid: int) -> float:
 
 
 def fill(link: Link, prefix: str, megabytes: int) -> None:
-    """Write hashes like those of jobs, with data that is compressed to about half."""
+    """Write job-like hashes whose data compresses by about half."""
     data = [os.urandom(JOB_BYTES // 2).hex() for _ in range(AT_ONCE)]
     for start in range(0, megabytes * 1_000_000 // JOB_BYTES, AT_ONCE):
         jobs = enumerate(data, start)
@@ -247,7 +247,7 @@ def fill(link: Link, prefix: str, megabytes: int) -> None:
 
 
 def load(server: str, folder: Path) -> Cost:
-    """Start a server on a folder, and return what it took until it had loaded all."""
+    """Start a server on a data directory and measure the cost of loading it."""
     port = ports.claim(0, option="")
     where = ("--dir", str(folder), "--port", str(port))
     command = [server, *where, "--appendonly", "yes", "--save", ""]

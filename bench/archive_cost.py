@@ -1,7 +1,7 @@
-"""Whether the cost of a backup follows the changes, and not the data or the history.
+"""Check that backup cost scales with changes rather than data size or history.
 
-The figures are counts and CPU time, so they hold on a busy machine. `python -m bench.archive_cost`
-runs only these.
+The results are counts and CPU times, so they are reliable on a busy machine. Use `python -m
+bench.archive_cost` to run only this benchmark.
 """
 
 import shutil
@@ -39,21 +39,21 @@ from sturdis.model import replies
 QUEUES, JOBS, CHANGED = 5, (2_000, 20_000), (100, 1_000)
 
 MOST_FOR_A_QUEUE, MOST_FOR_A_CHANGED_JOB = 10, 4
-"""Commands of an export, the former with its share of those for the server."""
+"""Command limits for an export. The per-queue limit includes server-wide overhead."""
 
 HISTORY = 2_000
-"""Jobs of the shorter history."""
+"""The number of jobs in the shorter history."""
 
 MOST_SEARCH = 1.5
-"""CPU time of a search in ten times the history, as a multiple."""
+"""The maximum growth in search CPU time when the history is ten times longer."""
 
 SEARCHES = 3
 
 OBJECTS, SPEED, LISTINGS = 3_000, 1_000, 3
-"""The archiver's checks run that many times as often as usual, until it has listed that often."""
+"""The backup's checks are sped up by `SPEED` until `LISTINGS` listings have run."""
 
 ENTRY_BYTES = 370
-"""An object in a reply to ListObjectsV2: its XML, with a name of 100 bytes."""
+"""The XML size of a ListObjectsV2 entry with a 100-byte name."""
 
 MOST_LISTED_GB = 5
 MONTH_SECONDS = 30 * 86_400
@@ -63,7 +63,7 @@ MONTH_OBJECTS, MONTH_STREAM_BYTES = 9_000, 10 * 3_000 * MONTH_SECONDS
 
 
 def run() -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     server = shutil.which("redis-server") or binaries.find_embedded()
     if server is None:
         print("archive: no server on this machine")
@@ -122,7 +122,7 @@ def exports(server: str, jobs: int) -> bool:
 
 @contextmanager
 def history(server: str, jobs: int) -> Iterator[str]:
-    """Yield an archive of about that many jobs of BullMQ, after an accident at its start."""
+    """Yield a backup that contains a bulk deletion followed by about `jobs` jobs."""
     with tempfile.TemporaryDirectory() as store, bare.serving(server) as live:
         with archive.archiving(live, store), Link(live.address) as link:
             add(link, "mails", 171)
@@ -138,7 +138,7 @@ def history(server: str, jobs: int) -> Iterator[str]:
 
 
 def searches(server: str) -> bool:
-    """Compare the CPU time of finding an accident in a history, and in ten times as much."""
+    """Compare the CPU time to find a bulk deletion in a short and a long history."""
     if not has_bullmq():
         print("did not run: BullMQ under Node is not there")
         return True
@@ -162,7 +162,7 @@ def searches(server: str) -> bool:
 
 
 def listings(server: str) -> bool:
-    """Count what a running archiver lists, with its checks sped up, and scale that to a month."""
+    """Measure the listing traffic of a backup process and extrapolate it to a month."""
     with tempfile.TemporaryDirectory() as folder, bare.serving(server) as live:
         store = CountingStore(open_store(folder))
         with archiving_in_thread(live.port, store, watch=WATCH_SECONDS / SPEED) as archiver:
@@ -186,7 +186,7 @@ def listings(server: str) -> bool:
     seconds = min(SPEED * (ended - began), LISTINGS * OBJECTS * integrity.SECONDS_FOR_AN_OBJECT)
     routine = ENTRY_BYTES * (last - first) / seconds * MONTH_SECONDS / 1e9
     rounds, whole = MONTH_STREAM_BYTES / REPLAY_BYTES, sum(size > OBJECTS for size in in_round)
-    # The other listings are of the proofs, of which each round leaves one.
+    # The other listings cover restore test results, and each round adds one result.
     entries = whole * MONTH_OBJECTS + (len(in_round) - whole) * rounds
     by_rounds = ENTRY_BYTES * entries * rounds / 1e9
     print(f"archive: a month of 10 jobs a second, with {rounds:.0f} rounds of {whole} listings")

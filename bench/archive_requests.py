@@ -101,7 +101,7 @@ def print_month(title: str, requests: Sequence[Request], seconds: float) -> floa
 
 
 def run(seconds: float = SECONDS, other_programs: Sequence[str] = ()) -> bool:
-    """Measure and print; return whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     if buckets.missing() or not has_bullmq():
         print("did not run: counting storage requests needs MinIO, and BullMQ under Node")
         return True

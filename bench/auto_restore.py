@@ -65,7 +65,7 @@ end
 
 @dataclass
 class Timing:
-    """Seconds after the new server's first PONG; infinite for what did not happen."""
+    """Restore milestones in seconds since the first PONG, or infinity if not reached."""
 
     started: float = math.inf
     first_waiting: float = math.inf

@@ -1,4 +1,4 @@
-"""The bare server on the redis.conf that `up` would write: what the figures are held against."""
+"""The benchmark baseline: a plain server with the redis.conf that `sturdis up` writes."""
 
 import contextlib
 import subprocess
@@ -15,12 +15,12 @@ from sturdis.model.render.redis_conf import ServerSetup, redis_conf
 from sturdis.model.spec import Spec
 
 RESOLUTION = 0.001
-"""Seconds between two looks for the first PONG, which start-up is measured to."""
+"""The polling interval in seconds while waiting for the first PONG."""
 
 
 @dataclass(frozen=True)
 class Bare:
-    """A server that runs alone, in a folder of its own."""
+    """An unsupervised server with its own data directory."""
 
     port: int
     pid: int
@@ -28,19 +28,19 @@ class Bare:
 
     @property
     def address(self) -> Address:
-        """Where it answers."""
+        """The server's address."""
         return Address(ports.LOOPBACK, self.port)
 
 
 @contextlib.contextmanager
 def serving(path: str, spec: Spec | None = None) -> Iterator[Bare]:
-    """Run the server at `path` from its first PONG until the block ends."""
+    """Start the server binary at `path`, and yield once it responds to PING."""
     with tempfile.TemporaryDirectory() as folder:
         port = ports.claim(0, option="")
         conf = Path(folder) / "redis.conf"
         conf.write_text(redis_conf(spec or Spec(), ServerSetup(folder, ports.LOOPBACK, port)))
         command = [path, str(conf)]
-        # In a session of its own, as under `up`: the kernel shares out time among sessions first.
+        # Use a new session like `sturdis up` does, because the kernel divides CPU time by session.
         with subprocess.Popen(
             command, stdout=subprocess.DEVNULL, start_new_session=True
         ) as server:  # fmt: skip
@@ -52,7 +52,7 @@ def serving(path: str, spec: Spec | None = None) -> Iterator[Bare]:
 
 
 def answers(port: int) -> bool:
-    """Tell whether a server on this machine answers PONG."""
+    """Return whether a server on this machine answers PONG."""
     try:
         return ports.ping_port(ports.LOOPBACK, port) == "+PONG"
     except OSError:

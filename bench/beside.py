@@ -1,7 +1,7 @@
-"""`python -m bench.beside CHECKOUT`: what verbs cost here and in another checkout with its .venv.
+"""`python -m bench.beside CHECKOUT`: compare command run times with another checkout.
 
-Both run in turns, so that a machine that slows down slows both. `chrt -f 1` before the command
-keeps other processes out of the way.
+The other checkout needs its own .venv. Runs alternate, so that machine load affects both equally.
+Prefix the command with `chrt -f 1` to reduce interference from other processes.
 """
 
 import os
@@ -20,7 +20,7 @@ AT_A_SERVER = (("verify",), ("doctor",))
 
 
 def main(other: Path) -> None:
-    """Print the medians of all verbs; those at a server run beside an `up`."""
+    """Print the median run time of each command, starting a server where needed."""
     if "STURDIS_TARGET" in os.environ:
         compare(AT_A_SERVER, other)
         return
@@ -31,7 +31,7 @@ def main(other: Path) -> None:
 
 
 def compare(verbs: Sequence[Sequence[str]], other: Path) -> None:
-    """Run each verb in both checkouts, taking turns."""
+    """Run each command alternately in both checkouts and print the median times."""
     for verb in verbs:
         pairs = [(_ms(HERE, verb), _ms(other, verb)) for _ in range(PAIRS)]
         here, there = (statistics.median(column) for column in zip(*pairs, strict=True))
@@ -44,7 +44,7 @@ def _ms(checkout: Path, verb: Sequence[str]) -> float:
 
 
 def sturdis(checkout: Path) -> Sequence[str]:
-    """Return the command of a checkout."""
+    """Return the command line that runs Sturdis from a checkout."""
     return (str(checkout / ".venv/bin/python"), "-m", "sturdis")
 
 

@@ -26,7 +26,7 @@ from sturdis.queues.repair.run import repair
 from sturdis.queues.undo_file import Export
 
 GROWTH = 1.2
-"""Most that a job may cost in the large queue, over the small one."""
+"""The maximum cost per job in the large queue, relative to the small queue."""
 
 
 def fill(link: queues.Measured, size: int) -> None:
@@ -61,7 +61,7 @@ def measure(server: Server, folder: Path, size: int) -> tuple[bool, float, float
 
 
 def run(sizes: Sequence[int] = queues.SIZES) -> bool:
-    """Measure and print; return whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     with _server() as (server, folder):
         small, large = (measure(server, folder, size) for size in sizes)
     name = f"check: CPU, {sizes[1]:,} over {sizes[0]:,} jobs ({large[1]:,.0f} / {small[1]:,.0f} ms)"
@@ -71,7 +71,7 @@ def run(sizes: Sequence[int] = queues.SIZES) -> bool:
 
 
 def alarms(runs: int, packages: Sequence[str]) -> bool:
-    """Print the false alarms of so many runs; return whether there were none."""
+    """Check healthy queues `runs` times, and return True if there are no false alarms."""
     packages = (*healthy.PACKAGES, *packages)
     with _server() as (server, folder), contextlib.closing(queues.Measured(server)) as link:
         found = healthy.false_alarms(link, runs, folder, packages)

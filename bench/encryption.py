@@ -1,4 +1,4 @@
-"""What encryption adds to the CPU time and memory of an archiver and of a restore.
+"""Benchmark the CPU and memory overhead of encryption for backups and restores.
 
 `python -m bench.encryption MEGABYTES` archives another amount of data.
 """
@@ -25,17 +25,17 @@ from sturdis.access.redis.client import Link
 from sturdis.model import replies
 
 MOST_CPU = 115
-"""Per cent of the CPU time of the same work without a key."""
+"""CPU time as a percentage of the same work without encryption."""
 
 MOST_MORE_MEMORY = 25
-"""Peak resident megabytes more, for pyrage and its buffers, whatever the size of the data."""
+"""Extra peak memory allowed for pyrage and its buffers, regardless of data size."""
 
 MEGABYTES = 200
 PAIRS = 3
 
 
 def run(megabytes: int = MEGABYTES) -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     server = shutil.which("redis-server") or binaries.find_embedded()
     if server is None:
         print("encryption: no server on this machine")

@@ -1,4 +1,4 @@
-"""Figures and how they are shown: each with its limit, and whether that is kept."""
+"""Print benchmark results and check them against their limits."""
 
 import math
 import random
@@ -11,19 +11,19 @@ RESAMPLES = 10_000
 
 
 def at_most(name: str, value: float, limit: float, unit: str) -> bool:
-    """Print one figure with the most it may be; tell whether that is kept."""
+    """Print a measurement and return whether it is within its upper limit."""
     return _shown(name, f"{value:8.1f} {unit}", f"at most {limit:g} {unit}", kept=value <= limit)
 
 
 def times_baseline(name: str, pairs: Sequence[tuple[float, float]], limit: float) -> bool:
-    """Print the median ratio of pairs of (baseline, ours) in ms; return whether it is kept."""
+    """Print the median ratio of (baseline, measured) times and check it against `limit`."""
     baseline, ours = (statistics.median(column) for column in zip(*pairs, strict=True))
     ratio = statistics.median(measured / base for base, measured in pairs)
     return at_most(f"{name} ({ours:.1f} ms / {baseline:.1f} ms)", ratio, limit, "x")
 
 
 def at_least(name: str, value: float, limit: float, unit: str = "") -> bool:
-    """Print one figure with the least it may be; tell whether that is kept."""
+    """Print a measurement and return whether it reaches its lower limit."""
     return _shown(name, f"{value:8.3f} {unit}", f"at least {limit:g} {unit}", kept=value >= limit)
 
 
@@ -33,7 +33,7 @@ def _shown(name: str, value: str, limit: str, *, kept: bool) -> bool:
 
 
 def wall_ms(action: Callable[[], object]) -> float:
-    """Time on the wall of one call, in ms."""
+    """Return the wall-clock time of one call, in ms."""
     before = time.perf_counter()
     action()
     return 1000 * (time.perf_counter() - before)
@@ -51,5 +51,5 @@ def lower_bound(ratios: Sequence[float]) -> float:
 
 
 def geometric_mean(ratios: Sequence[float]) -> float:
-    """Mean of ratios."""
+    """Return the geometric mean of the ratios."""
     return statistics.geometric_mean(ratios)

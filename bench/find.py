@@ -1,4 +1,4 @@
-"""`python -m bench.find [SERVER…]`: how long `queues find` keeps a server from other clients.
+"""`python -m bench.find [SERVER…]`: measure how long `queues find` blocks the server.
 
 Searches a million small jobs, then a thousand of which every tenth has 1 MB. Prints how long the
 server's main thread ran for the heaviest step, which a busy machine does not lengthen. A step is
@@ -39,11 +39,11 @@ for job = first, last do
   redis.call("ZADD", base .. "failed", 3, job)
 end
 """
-"""Adds failed jobs; every so many has 1 MB."""
+"""Adds failed jobs, giving every nth job a 1 MB payload."""
 
 
 class Measured(Link):
-    """A connection that keeps the longest time that the server ran for one pipeline, in ms."""
+    """A connection that records the server's peak CPU time per pipeline, in ms."""
 
     heaviest = 0.0
 
@@ -75,7 +75,7 @@ def baseline_ms(server: Server) -> float:
 
 
 def search(server: Server, queue: str, jobs: int, every: int) -> bool:
-    """Fill a queue and search it; tell whether the limit is kept."""
+    """Fill and search a queue, and return whether the cost is within the limit."""
     with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
         for first in range(1, jobs + 1, FILLED_AT_ONCE):
             last = min(jobs, first + FILLED_AT_ONCE - 1)
@@ -92,7 +92,7 @@ def search(server: Server, queue: str, jobs: int, every: int) -> bool:
 
 
 def run(*servers: str) -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     kept = True
     for path in servers or tuple(filter(None, [binaries.find_embedded()])):
         print(f"find on {binaries.inspect(path)}")

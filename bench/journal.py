@@ -1,4 +1,4 @@
-"""What the journal of `archive run --exports` can lose, and what it costs.
+"""Benchmark the loss window and overhead of the `archive run --exports` journal.
 
 `python -m bench.journal ROW…` runs some of `ROWS`. Only `accidents`, `distance` and `follower`
 depend on the time that the machine gives the archiver; the others are counts and CPU time.
@@ -22,10 +22,11 @@ from sturdis.access.local import clock
 from sturdis.data.archive.exports.run import JOURNALED_EVERY
 
 SLOW, FAST = 30, 1_000
-"""Jobs a second."""
+"""Job rates, per second."""
 
 MOST_MS = 1_000
-"""How long before an accident a lost job was added, or a repeated one has ended. The aim is 250."""
+"""The maximum time from adding a lost job, or finishing a repeated job, to the data loss. The
+target is 250 ms."""
 
 MOST_FOR_A_JOB, MOST_IN_A_FLOW, COUNTED_SECONDS = 3, 8, 8
 
@@ -34,7 +35,7 @@ DISTANT_QUEUES, ROUND_TRIP_SECONDS, MOST_DISTANT_MS = (40, 400), 0.03, 500
 BULL_JOBS, BULL_SECONDS = 2_000, 125
 
 MOST_IDLE_FOR_SERVER, MOST_IDLE_FOR_QUEUE = 30, 0.7
-"""Commands a minute while nothing happens."""
+"""Limits on commands per minute while the queues are idle."""
 
 IDLE_QUEUES = (1, 3, 50)
 
@@ -50,7 +51,7 @@ WORKLOADS = {"mails": "jobs that end at once", "reminders": "jobs that wait 2 s"
 
 
 def run(*rows: str) -> bool:
-    """Measure and print some rows, or all; tell whether all limits are kept."""
+    """Run the given benchmarks, or all of them, and return whether they passed."""
     if not has_bullmq():
         print("did not run: BullMQ under Node is not there")
         return True
@@ -59,7 +60,7 @@ def run(*rows: str) -> bool:
 
 
 def accidents() -> bool:
-    """Cause each accident, restore as `status` advises, and account for every job."""
+    """Trigger each kind of data loss, run the suggested restore, and check every job."""
     kept = []
     for rate in (SLOW, FAST):
         print(f"journal: {rate:,} jobs a second; the time before the accident of the oldest job")
@@ -106,7 +107,7 @@ class CountingProxy(TcpProxy):
 
 
 def commands() -> bool:
-    """Count the archiver's commands at two rates: their difference is what a job costs."""
+    """Estimate the backup's commands per job by comparing two job rates."""
     print(f"journal: commands of the archiver at {SLOW} and at {FAST:,} jobs a second")
     kept = []
     with traffic.site() as site, CountingProxy(site.server.port) as proxy:
@@ -145,7 +146,7 @@ class DistantProxy(TcpProxy):
 
 
 def distance() -> bool:
-    """Flush a distant server with many queues three times, and date the oldest lost job."""
+    """Measure the age of the oldest job lost when a high-latency server is flushed."""
     print(f"journal: {SLOW} jobs a second, {1000 * ROUND_TRIP_SECONDS:.0f} ms from the server")
     kept = []
     for queues in DISTANT_QUEUES:
@@ -163,7 +164,7 @@ def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
         clock.sleep(seconds)
         caused = site.cause("flush")
         site.app("stop")
-        clock.sleep(2)  # what it has read is uploaded
+        clock.sleep(2)  # let pending uploads finish
         site.kill_archiver()
         traffic.sturdis_json("restore", site.store, "--all-queues", "--into", site.url, "--yes")
         lost, _repeated = Ledger().account(site.app("settle"), caused)
@@ -171,7 +172,7 @@ def oldest_lost_at_a_distance(queues: int, seconds: float) -> float:
 
 
 def bull() -> bool:
-    """Count the commands for a queue of Bull at rest, against what the archiver announces."""
+    """Compare the command count for an idle Bull queue with the backup's own estimate."""
     print(f"journal: commands a day for {BULL_JOBS:,} jobs of Bull at rest")
     with traffic.site("bull") as site:
         site.app("add", "renewals", BULL_JOBS)
@@ -186,7 +187,7 @@ def bull() -> bool:
 
 
 def idle() -> bool:
-    """Count the commands of a minute without jobs, and add that minute's share of an export."""
+    """Count the commands per idle minute, including the amortized cost of exports."""
     print("journal: commands a minute while nothing happens")
     kept = []
     with ExitStack() as stack:
@@ -194,7 +195,7 @@ def idle() -> bool:
         for site, queues in zip(sites, IDLE_QUEUES, strict=True):
             site.app("openQueues", queues)
             site.start_archiver("--no-snapshots")
-        clock.sleep(7)  # the first looks count every queue
+        clock.sleep(7)  # the first polls count every queue
         before = [processed(site) for site in sites]
         clock.sleep(60)
         counts = [processed(site) - start - 1 for site, start in zip(sites, before, strict=True)]
@@ -211,7 +212,7 @@ def processed(site: Site) -> int:
 
 
 def idle_export(site: Site) -> int:
-    """Return the commands of an export after which nothing has changed."""
+    """Return the number of commands that an export sends when nothing has changed."""
     site.kill_archiver()
     before = len(site.exports())
     site.start_archiver("--no-snapshots", "--every", "1")
@@ -220,7 +221,7 @@ def idle_export(site: Site) -> int:
 
 
 def server() -> bool:
-    """Compare the CPU time of two servers under the same traffic, which take turns at a backup."""
+    """Compare server CPU time with and without a backup under the same traffic."""
     print(f"journal: CPU time of the server at {FAST:,} jobs a second, over that of one beside it")
     kept = []
     with traffic.site() as first, traffic.site() as second:

@@ -1,4 +1,4 @@
-"""Every kind of loss in both backup modes, while an application keeps running.
+"""Test each kind of data loss in both backup modes against a running application.
 
 `python -m bench.live --help` lists the options. The trial is in tests/data/restore/live.
 """

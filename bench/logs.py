@@ -1,4 +1,4 @@
-"""`doctor --logs` beside `grep -c -E` with the same messages, in CPU time, and its memory."""
+"""Compare the CPU time of `doctor --logs` with `grep -c -E`, and measure its memory."""
 
 import os
 import random
@@ -49,7 +49,7 @@ def extended(message: kinds.Message) -> str:
 
 
 def cost(*command: str | Path) -> tuple[float, float]:
-    """Return the CPU time of a command in ms, and its most memory in MB."""
+    """Return the CPU time of a command in ms and its peak memory in MB."""
     # grep stops at the first match if it writes to /dev/null, and is slower in other locales.
     environ = {**os.environ, "LC_ALL": "C", "REDIS_URL": "", "REDIS_HOST": ""}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environ) as process:

@@ -1,4 +1,4 @@
-"""`python -m bench.long_script`: what does one long script cost under Sentinel?
+"""`python -m bench.long_script`: measure the impact of a slow script under Sentinel.
 
 It is sent once through the connection that Sturdis prints, to `up` and to plain Sentinel: three
 servers and three sentinels with default settings but for `down-after-milliseconds`. The script
@@ -44,7 +44,7 @@ SECONDS = ("4", "8")
 """How long the scripts run."""
 
 SETTLE = 25
-"""Seconds after the reply in which a former master becomes a replica, and loses its last writes."""
+"""How long to wait for the old master to be demoted and lose its last writes."""
 
 CLIENT = """
 const [seconds, script] = process.argv.slice(1);
@@ -93,7 +93,7 @@ def ours(folder: Path) -> Iterator[tuple[Sentinels, str | None]]:
 
 
 def measure(group: Sentinels, password: str | None, seconds: str) -> str:
-    """Send a script of that length, and return what came of it."""
+    """Run a script for the given number of seconds and describe the outcome."""
     login = Login(group.addresses[0], needs_password=password is not None, sentinels=group)
     printed = re.findall(r"(?s)const connection = \{.*?\n\};", connection.javascript(login))[0]
     environ = os.environ | {"NODE_PATH": str(NODE_MODULES), "REDIS_PASSWORD": password or ""}

@@ -21,11 +21,11 @@ for i = 1, ARGV[1] do redis.call('HSET', 'bull:mails:' .. i, 'name', 'mail', 'da
 
 
 def run() -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     if binaries.find_embedded() is None:
         print("look: no embedded server on this machine")
         return True
-    if "STURDIS_TARGET" in os.environ:  # inside the server that is looked at
+    if "STURDIS_TARGET" in os.environ:  # already running under `sturdis up`
         return _measure(os.environ["STURDIS_TARGET"])
     inside = (sys.executable, "-c", "import sys; from bench import look; sys.exit(not look.run())")
     up = (*STURDIS, "up", "--ephemeral", "--server", "embedded", "--", *inside)

@@ -1,4 +1,4 @@
-"""How long clients wait while their server moves, and what becomes of their jobs.
+"""Measure client downtime and job outcomes during a server migration.
 
 `python -m bench.migrate [MOVES]` moves a server with --forward under BullMQ load, in Node and
 Python by turns, and prints the longest time without an acknowledged add.
@@ -22,14 +22,14 @@ from sturdis.drill.load import log as load_log
 from sturdis.model.address import Address
 
 JOBS = 150
-"""Jobs that are done before the move, and after it."""
+"""The number of jobs to complete before and after the migration."""
 
 RATE = 100.0
-"""Adds a second."""
+"""Jobs added per second."""
 
 
 def move(language: str, folder: Path) -> str:
-    """Move a server from the oldest release of the matrix to the newest; describe what happened."""
+    """Migrate from the oldest to the newest server version and summarize the result."""
     log, printed = folder / "log", folder / "printed"
     source, target = matrix.ROWS[0].server, matrix.ROWS[-1].server
     with (
@@ -56,7 +56,7 @@ def move(language: str, folder: Path) -> str:
 
 
 def main(moves: int) -> None:
-    """Move so many times."""
+    """Run the given number of migrations and print the results."""
     for number in range(moves):
         language = ("node", "python")[number % 2]
         with tempfile.TemporaryDirectory() as folder:

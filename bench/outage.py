@@ -39,19 +39,19 @@ RELEASES = {"bullmq-5": "5.81.6", "bullmq-6-3-0": "6.3.0", "bullmq-6": "6.7.12"}
 """Releases in Node, by the alias they are installed under. 6.0.7 to 6.3.2 have a known defect."""
 
 HANGING = "bullmq-6-3-0"
-"""The release with the defect."""
+"""The version whose workers can hang after an outage."""
 
 OUTAGES = (3, 12, 19, 30, 120)
-"""Seconds without a server."""
+"""Outage durations in seconds."""
 
 WORKERS = 4
 """Workers of each kind, each on a queue of its own, in different phases of their blocking read."""
 
 PHASES = 6.0
-"""Seconds over which the phases are spread: a read blocks for 5 s."""
+"""The period over which workers are staggered. Each read blocks for 5 seconds."""
 
 PATIENCE = 60.0
-"""Seconds after which a worker counts as one that never takes a job again."""
+"""How long to wait before a worker is considered stuck."""
 
 SETTINGS = ("--appendonly", "yes")
 
@@ -73,7 +73,7 @@ asyncio.run(main())
 
 
 def installed() -> Path:
-    """Return the folder whose node_modules has all releases."""
+    """Install the BullMQ versions if needed, and return their directory."""
     folder = CACHE / "sturdis" / f"bullmq-{'-'.join(RELEASES.values())}"
     if not (folder / "node_modules/ioredis").is_dir():
         folder.mkdir(parents=True, exist_ok=True)
@@ -87,7 +87,7 @@ def installed() -> Path:
 
 @dataclass
 class Takers:
-    """Processes with workers, and when each job was taken, in seconds since 1970."""
+    """Worker processes, and the Unix time at which each job was picked up."""
 
     processes: Sequence[subprocess.Popen[str]]
     taken: dict[tuple[str, str], float] = field(default_factory=dict)
@@ -95,7 +95,7 @@ class Takers:
     news: threading.Condition = field(default_factory=threading.Condition)
 
     def wait(self, job: str, names: Sequence[str], seconds: float) -> set[str]:
-        """Wait until a job of each queue is taken; return those where none was."""
+        """Wait for each queue's job to be picked up, and return the queues that timed out."""
 
         def left() -> set[str]:
             return {name for name in names if (job, name) not in self.taken}
@@ -155,7 +155,7 @@ async def add(port: int, job: str, names: Sequence[str], *, spread: float = 0) -
 
 
 def outage(seconds: float) -> Mapping[str, float | None]:
-    """Return for each queue how long after the server served its job was taken; None: never."""
+    """Return each queue's recovery time after an outage, or None if it never recovers."""
     with tempfile.TemporaryDirectory() as name:
         folder, port = Path(name), ports.claim(0, option="")
         with start_server(folder / "data", *SETTINGS, port=port) as server:

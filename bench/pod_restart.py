@@ -1,4 +1,4 @@
-"""From deleting the pod until it serves again: our deployment against the bare manifest, in pairs.
+"""Compare the pod restart time of our deployment with a minimal manifest.
 
 The bare one is a StatefulSet with the same image, data, memory, readiness probe and exporter, whose
 server gets its settings as arguments: no start script, no startup probe. Needs `make cluster`.
@@ -28,7 +28,7 @@ environments: {}
 
 
 def run() -> bool:
-    """Measure and print; tell whether the limit is kept."""
+    """Run the benchmark and return whether it passed."""
     cluster = clusters.find()
     if not isinstance(cluster, Cluster):
         print(f"pod restart: {cluster}: nothing to measure on")
@@ -58,7 +58,7 @@ def _deploy(cluster: Cluster, manifests: list[dict[str, Any]]) -> None:
 
 
 def _bare(spec: Spec) -> list[dict[str, Any]]:
-    """Give our objects with the server started as it usually is."""
+    """Return our manifests, modified to run redis-server directly."""
     found = copy.deepcopy(objects.deployment(spec))
     server = found["statefulset.yaml"]["spec"]["template"]["spec"]["containers"][0]
     server["command"] = ["redis-server"]
@@ -78,7 +78,7 @@ def _fill(cluster: Cluster, namespace: str) -> None:
 
 
 def _restart(cluster: Cluster, namespace: str) -> float:
-    """Give the time from the pod's deletion until the next one is ready, in ms."""
+    """Return the time from the pod's deletion until the next one is ready, in ms."""
 
     def restart() -> None:
         cluster.kubectl("delete", "pod", "-n", namespace, "redis-0")

@@ -1,4 +1,4 @@
-"""The rows of `make bench ARGS=queues` for `queues export` and `queues restore`.
+"""Benchmarks for `queues export` and `queues restore`: `make bench ARGS=queues`.
 
 `python -m bench.queue_export 3000 30000` measures whole exports alone, at other sizes.
 """
@@ -49,7 +49,7 @@ def client_cost(server: Server, *command: object) -> tuple[float, float]:
 
 
 def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, float]:
-    """Return whether the limits are kept, and the memory of export and restore in MB."""
+    """Return whether the benchmark passed, and the export and restore memory in MB."""
     queues.cost_ms(server, "wait", size, lambda: None)
     theirs, _ = client_cost(server, "node", "-e", GET_JOBS, server.port, queues.QUEUE.name, "wait")
     file, target = folder / f"all-{size}", f"--target=redis://{LOOPBACK}:{server.port}"
@@ -68,7 +68,7 @@ def exporting(server: Server, folder: Path, size: int) -> tuple[bool, float, flo
 
 
 def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, float]:
-    """Return whether the limits are kept, and the server's time for each job in ms."""
+    """Return whether the benchmark passed, and the server's CPU time per job in ms."""
     file, jobs = folder / f"tenth-{size}", size // 10
 
     def remove(link: queues.Measured) -> None:
@@ -89,7 +89,7 @@ def restoring_tenth(server: Server, folder: Path, size: int) -> tuple[bool, floa
 
 
 def restoring(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
-    """Measure the undo of `remove`; tell whether all limits are kept."""
+    """Benchmark restoring removed jobs, and return whether it passed."""
     restored = [restoring_tenth(server, folder, size) for size in sizes]
     small, large = 1000 * restored[0][1], 1000 * restored[-1][1]
     growth = f"restore: server CPU for each job, large over small ({large:.0f} / {small:.0f} µs)"
@@ -97,7 +97,7 @@ def restoring(server: Server, folder: Path, sizes: Sequence[int]) -> bool:
 
 
 def run(sizes: Sequence[int]) -> bool:
-    """Measure whole exports, and print; tell whether all limits are kept."""
+    """Benchmark full exports and return whether they are within the limits."""
     with tempfile.TemporaryDirectory() as name, start_server(Path(name, "data")) as server:
         exported = [exporting(server, Path(name), size) for size in sizes]
     kept = all(one[0] for one in exported)

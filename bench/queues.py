@@ -1,4 +1,4 @@
-"""`make bench ARGS=queues`: `queues remove` and `clean` beside BullMQ's own API, on the same jobs.
+"""`make bench ARGS=queues`: compare `queues remove` and `clean` with the BullMQ API.
 
 The cost is the processor time of the server's main thread, which a busy machine does not lengthen
 much. A step is one round trip, so other clients wait that long at most.
@@ -31,12 +31,12 @@ SIZES = (20_000, 200_000)
 QUEUE = Queue("bull", "bench")
 STEP_MS, VALKEY_STEP_MS = 10, 20
 CLEAN_LIMIT, SAVED_CLEAN_LIMIT = 1.15, 1.05
-"""Just above what was reached, so that only a regression fails; docs/benchmarks.md."""
+"""Set just above the measured values to catch regressions; see docs/benchmarks.md."""
 
 FILLED_AT_ONCE = 5_000
 
 ROUNDS = 2
-"""Of `clean`, in turns with BullMQ. The best of each counts, since other processes only add."""
+"""The number of `clean` runs. The fastest is used, since noise only adds time."""
 
 GROWTH_PAIRS = 3
 """Runs of `remove` on the short and the long queue, in turns. The median ratio counts.
@@ -74,7 +74,7 @@ def server_ms(server: Server) -> float:
 
 
 class Measured(Link):
-    """A connection that keeps how long the server ran for each round trip, in ms."""
+    """A connection that records the server's CPU time for each round trip, in ms."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
@@ -90,7 +90,7 @@ class Measured(Link):
 
 
 def cost_ms(server: Server, state: str, size: int, work: Callable[[], object]) -> float:
-    """Fill the queue anew, and return the server's time for some work on it."""
+    """Refill the queue and return the server CPU time used by `work`."""
     with Link(Address(LOOPBACK, server.port), reply_seconds=None) as link:
         link.call("FLUSHALL", "SYNC")
         for first in range(1, size + 1, FILLED_AT_ONCE):
@@ -102,7 +102,7 @@ def cost_ms(server: Server, state: str, size: int, work: Callable[[], object]) -
 
 
 def bullmq(server: Server, *arguments: object) -> None:
-    """Let BullMQ do a task of queues.mjs."""
+    """Run a BullMQ task from queues.mjs."""
     script = Path(__file__).with_suffix(".mjs")
     subprocess.run(["node", script, *map(str, (server.port, *arguments))], check=True)
 
@@ -131,7 +131,7 @@ def clean_all(link: Link, *, saves: bool) -> None:
 
 
 def longest_step(name: str, link: Measured) -> bool:
-    """Print the longest step since the last call; tell whether the limit is kept."""
+    """Print the longest step since the last call and check it against the limit."""
     steps, link.steps = link.steps, []
     usual = statistics.quantiles(steps, n=100, method="inclusive")[-1]
     label = f"{name}: longest step (99 %: {usual:.1f} ms)"
@@ -147,7 +147,7 @@ def removal_cost(server: Server, link: Measured, size: int) -> float:
 
 
 def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[bool]:
-    """Measure `remove`, and yield for each figure whether its limit is kept."""
+    """Benchmark `remove`, and yield whether each measurement is within its limit."""
     each = []
     for size in sizes:
         name = f"remove every tenth of {size:,} waiting jobs"
@@ -169,7 +169,7 @@ def removing(server: Server, link: Measured, sizes: Sequence[int]) -> Iterator[b
 
 
 def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
-    """Measure `clean`, and yield for each figure whether its limit is kept."""
+    """Benchmark `clean`, and yield whether each measurement is within its limit."""
     for saves, task, name, limit in (
         (False, "clean", f"clean {size:,} --no-export over clean()", CLEAN_LIMIT),
         (True, "read-and-clean", f"clean {size:,} over getJobs() and clean()", SAVED_CLEAN_LIMIT),
@@ -189,7 +189,7 @@ def cleaning(server: Server, link: Measured, size: int) -> Iterator[bool]:
 
 
 def run_changes(sizes: Sequence[int] = SIZES) -> bool:
-    """Measure `remove`, its undo and `clean` on each server; tell whether all limits are kept."""
+    """Benchmark `remove`, its undo and `clean` on each server. Return whether all passed."""
     from bench import queue_export  # noqa: PLC0415  it builds on this module
 
     kept: list[bool] = []
@@ -209,7 +209,7 @@ def run_changes(sizes: Sequence[int] = SIZES) -> bool:
 
 
 def run_remove() -> bool:
-    """Measure only `remove`, on the embedded Valkey; tell whether its limits are kept."""
+    """Benchmark only `remove` on the embedded Valkey, and return whether it passed."""
     with (
         tempfile.TemporaryDirectory() as folder,
         start_server(Path(folder)) as server,
@@ -220,7 +220,7 @@ def run_remove() -> bool:
 
 
 def run() -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     from bench import queue_export  # noqa: PLC0415  it builds on this module
 
     return all([run_changes(), queue_export.run(SIZES)])

@@ -41,7 +41,7 @@ def build(size: int) -> Iterator[bytes]:
 
 
 def timed(name: str, action: Callable[[], Result]) -> Result:
-    """Print what an action takes."""
+    """Run an action, print its CPU time, and return its result."""
     before = time.process_time()
     result = action()
     print(f"{name:<40}{time.process_time() - before:8.1f} s", flush=True)

@@ -1,4 +1,4 @@
-"""What rendering everything costs: base, overlays, Application, written to a new folder."""
+"""Benchmark rendering the base, overlays and Application into a new directory."""
 
 import sys
 import tempfile
@@ -14,7 +14,7 @@ SPEC = "gitops: {repoURL: 'ssh://git.local/app.git'}\n"
 
 
 def run() -> bool:
-    """Measure and print; tell whether the limit is kept."""
+    """Run the benchmark and return whether it passed."""
     with tempfile.TemporaryDirectory() as folder:
         spec = Path(folder, "sturdis.yaml")
         spec.write_text(SPEC)

@@ -1,4 +1,4 @@
-"""How fast `core/aof` finds the safe end of what BullMQ wrote, against redis-check-aof."""
+"""Compare the speed of the startup AOF scan with redis-check-aof."""
 
 import shutil
 import subprocess
@@ -17,7 +17,7 @@ ROUNDTRIP = Path(__file__).parent.parent / "examples/bullmq/roundtrip.py"
 
 
 def run() -> bool:
-    """Measure and print; tell whether the limit is kept."""
+    """Run the benchmark and return whether it passed."""
     checker = shutil.which("redis-check-aof")
     if checker is None:
         print("scan: no redis-check-aof on PATH, nothing to compare with")
@@ -45,7 +45,7 @@ def run() -> bool:
 
 
 def written_by_bullmq(folder: Path) -> Path:
-    """Give a file of `FILE_BYTES` at least: what ten jobs left, again and again."""
+    """Create an AOF of at least `FILE_BYTES` by repeating the writes of ten jobs."""
     data = folder / "data"
     command = (*STURDIS, "up", "--data", str(data), "--port", "0", "--metrics-port", "0", "--")
     subprocess.run([*command, sys.executable, ROUNDTRIP], check=True, capture_output=True)
@@ -56,7 +56,7 @@ def written_by_bullmq(folder: Path) -> Path:
 
 
 def scanned(path: Path) -> None:
-    """Scan as the guard does.
+    """Scan a file the same way as the startup AOF check.
 
     Raises:
         ValueError: The file is not whole.

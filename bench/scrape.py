@@ -29,7 +29,7 @@ NEVER_AGAIN = 3600.0
 
 
 def queue(number: int) -> list[Command]:
-    """Give the commands that make one queue, as BullMQ leaves it in the midst of work."""
+    """Return the commands that create a BullMQ queue with jobs in several states."""
     key = f"bull:queue-{number:04}:"
     return [
         ("HSET", f"{key}meta", "version", "bullmq:6.7.0", "opts.maxLenEvents", "10000"),
@@ -55,7 +55,7 @@ def counts(number: int) -> list[Command]:
 
 
 def queues_in(source: MetricsSource) -> int:
-    """Count the queues that a scrape tells of; new ones are looked for beside it."""
+    """Count the queues in a scrape. New queues are discovered in the background."""
     return exposition(source.read()).count(b"\nbullmq_queue_paused{")
 
 
@@ -91,7 +91,7 @@ def _measure(address: Address) -> tuple[list[tuple[float, float]], float]:
 
 
 def run(*servers: str) -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     found = servers or tuple(filter(None, [binaries.find_embedded()]))
     if not found:
         print("scrape: no embedded server on this machine")

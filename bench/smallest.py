@@ -18,7 +18,7 @@ from sturdis.text import units
 
 
 def measure(path: str) -> str:
-    """Run one server and give its line."""
+    """Measure the memory usage of a server and return a summary line."""
     with bare.serving(path) as server:
         target = str(server.address)
         subprocess.run([*STURDIS, "verify", target], stdout=subprocess.DEVNULL, check=False)
@@ -32,12 +32,12 @@ def measure(path: str) -> str:
 
 
 def rewrites(target: str) -> bool:
-    """Tell whether its append-only file is being rewritten."""
+    """Return whether an AOF rewrite is in progress."""
     return "aof_rewrite_in_progress:1" in said(target, "info", "persistence")
 
 
 def said(target: str, *words: str) -> str:
-    """Give the reply to one command."""
+    """Return the reply to one command."""
     return subprocess.run(
         [*STURDIS, "cli", "--target", target, *words], capture_output=True, text=True, check=True
     ).stdout

@@ -1,4 +1,4 @@
-"""What a command costs before it does anything, and `up` over the bare server."""
+"""Benchmark CLI startup time, and `sturdis up` against a plain server."""
 
 import resource
 import subprocess
@@ -13,11 +13,11 @@ UP_RATIO = 2.5
 
 STURDIS = (sys.executable, "-m", "sturdis")
 CLICK = (sys.executable, "-c", "import click")
-"""The least that any command line written with click costs."""
+"""The baseline startup cost of any click application."""
 
 
 def run() -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     embedded = binaries.find_embedded()
     if embedded is None:
         print("start-up: no embedded server on this machine, nothing to compare with")

@@ -1,8 +1,9 @@
-"""What a server does under `up`, scraped every second, against the same server alone.
+"""Compare throughput under `sturdis up`, scraped every second, with a plain server.
 
-Both have the same redis.conf, and are loaded in turns: BullMQ in short ones, since a shared machine
-is twice as fast in one second as in another. `up` is stopped while the other has its turn: it would
-take processor time from the wrong one. The ratio of each pair of turns goes into the interval.
+Both servers use the same redis.conf and are loaded alternately. BullMQ runs are short, because the
+speed of a shared machine can double from one second to the next. The supervisor is suspended during
+baseline runs so that it does not take their CPU time. The confidence interval is computed from the
+ratio of each pair.
 """
 
 import contextlib
@@ -37,11 +38,11 @@ NODE_LOAD = Path(__file__).with_name("bullmq-load.mjs")
 EXAMPLES = Path(__file__).parent.parent / "examples/bullmq"
 
 Load = Callable[[int], float]
-"""Loads the server on a port, and gives what it did per second."""
+"""Runs a workload against a port and returns the operations per second."""
 
 
 def run() -> bool:
-    """Measure and print; tell whether all limits are kept."""
+    """Run the benchmark and return whether it passed."""
     server = shutil.which("redis-server") or binaries.find_embedded()
     if server is None:
         print("throughput: no server on this machine")
@@ -57,7 +58,7 @@ def run() -> bool:
 
 
 def loads(*servers: int) -> Iterator[tuple[str, Load, int]]:
-    """Give each load that this machine can make, with its name and the pairs that it takes."""
+    """Yield the name, function and pair count of each available workload."""
     if shutil.which("redis-benchmark"):
         yield "redis-benchmark, SET and LPUSH", redis_benchmark, PAIRS
     else:
@@ -74,7 +75,7 @@ def loads(*servers: int) -> Iterator[tuple[str, Load, int]]:
 
 
 def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervised") -> bool:
-    """Load both servers in turns, and print the ratio of what they did."""
+    """Run a workload on both servers alternately, and print the throughput ratio."""
 
     def beside_up() -> float:
         with supervised.awake():
@@ -85,7 +86,7 @@ def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervi
         first = beside_up() if pair % 2 else None
         base = load(alone)
         rate = first or beside_up()
-        if pair >= 0:  # both are warm then
+        if pair >= 0:  # skip the warm-up pair
             ratios.append(rate / base)
             best = max(best, rate, base)
     shown = f"{name} (up to {best:,.0f}/s): mean {geometric_mean(ratios):.3f}, lower 95 % bound"
@@ -93,7 +94,7 @@ def compared(name: str, load: Load, pairs: int, alone: int, supervised: "Supervi
 
 
 def redis_benchmark(port: int) -> float:
-    """Run redis-benchmark; give its requests per second, the mean over its tests."""
+    """Run redis-benchmark and return the mean requests per second."""
     options = ("-t", "set,lpush", "-n", str(REQUESTS), "-P", "16", "-q", "--csv")
     command = ["redis-benchmark", "-p", str(port), *options]
     shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
@@ -104,12 +105,12 @@ def redis_benchmark(port: int) -> float:
 
 
 def has_bullmq() -> bool:
-    """Tell whether jobs can be made with BullMQ on Node."""
+    """Return whether Node and BullMQ are installed."""
     return shutil.which("node") is not None and (EXAMPLES / "node_modules/bullmq").is_dir()
 
 
 class Done(NamedTuple):
-    """What a turn of BullMQ came to."""
+    """The result of one BullMQ load run."""
 
     jobs: int
     seconds: float
@@ -122,7 +123,7 @@ class Done(NamedTuple):
 
 @contextlib.contextmanager
 def bullmq(servers: Sequence[int], seconds: float) -> Iterator[Callable[[int], Done]]:
-    """Give a function that adds jobs to one of some servers for a while, and processes them."""
+    """Yield a function that adds and processes jobs on a given port for `seconds`."""
     command = ["node", str(NODE_LOAD), str(EXAMPLES), *map(str, servers)]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
@@ -141,18 +142,18 @@ def bullmq(servers: Sequence[int], seconds: float) -> Iterator[Callable[[int], D
 
 
 class Supervised:
-    """A server under `up`, which stands still unless it is wanted."""
+    """A server whose `sturdis up` supervisor is suspended between measurements."""
 
     def __init__(self, up: int, port: int, metrics: str) -> None:
         self._up = up
         self.port = port
         self._metrics = metrics
         self._awake = 0.0
-        """Seconds since the last scrape, without those in which it stood still."""
+        """Seconds since the last scrape, excluding time spent suspended."""
 
     @contextlib.contextmanager
     def awake(self) -> Iterator[None]:
-        """Let `up` do its work until the block ends, and scrape its metrics every second."""
+        """Resume the supervisor during the block, and scrape its metrics every second."""
         over, began = threading.Event(), time.monotonic()
         scraping = threading.Thread(target=self._scrape, args=(began, over))
         os.kill(self._up, signal.SIGCONT)

@@ -1,4 +1,4 @@
-"""`python -m bench.volume [SERVER…]`: the most disk that a full server takes, in maxmemory.
+"""`python -m bench.volume [SERVER…]`: measure peak disk usage relative to maxmemory.
 
 Fills a server with values that do not compress, then overwrites them until it has rewritten its
 append-only file three times, and prints the largest size that its folder had meanwhile.
@@ -23,7 +23,7 @@ REWRITES = 3
 
 
 def measure(path: str) -> str:
-    """Run one server and give its line."""
+    """Measure the peak disk usage of a server and return a summary line."""
     spec = Spec(memory=Memory(limit=2 * MAXMEMORY, maxmemory=MAXMEMORY))
     with bare.serving(path, spec) as server:
         most = most_disk(redis.Redis(port=server.port), server.folder)
@@ -31,7 +31,7 @@ def measure(path: str) -> str:
 
 
 def most_disk(client: redis.Redis, folder: Path) -> int:
-    """Fill, overwrite, and give the largest size of the folder, in bytes."""
+    """Fill the server, overwrite its keys, and return the peak directory size in bytes."""
     most, keys, rewrites, rewriting = 0, 0, 0, False
     full = False
     while rewrites < REWRITES:
@@ -51,7 +51,7 @@ def most_disk(client: redis.Redis, folder: Path) -> int:
 
 
 def size(path: Path) -> int:
-    """Bytes of a file; 0 when it is gone meanwhile."""
+    """Return the size of a file in bytes, or 0 if it has been deleted."""
     try:
         return path.stat().st_size
     except FileNotFoundError:

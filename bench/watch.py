@@ -1,4 +1,4 @@
-"""`python -m bench.watch [PART]`: how well `watch` tells incidents, and what it costs.
+"""`python -m bench.watch [PART]`: measure the alert accuracy and overhead of `watch`.
 
 The server's cost is its processor time from INFO cpu during a round. Memory is the peak resident
 size of the real command.
@@ -37,7 +37,7 @@ JOBS, QUEUES = 200_000, 10
 PAIRS = 10
 PERCENT = 0.5
 NOISE_PERCENT = 10
-"""Ten times the jobs are to cost no more. Equal rounds differ by about this much."""
+"""The tolerance for cost growth at ten times the jobs. Identical runs vary this much."""
 
 MANY_QUEUES, MEGABYTES = 1_000, 100
 HISTORY_MEGABYTES = 40
@@ -46,13 +46,13 @@ FIRST_SEED, SEEDS = 101, 4
 APPLICATION_EVERY = 3
 
 DEPLOYMENTS = {40: "stop", 45: "start", 90: "stop", 95: "start"}
-"""What happens to all workers of the application after which check."""
+"""Maps a check number to the action applied to all workers after that check."""
 
 HEALTHY_QUEUES = 12
 JOBS_A_SECOND, BUSY_SECONDS, BUSY_PERCENT = 1_000, 20, 3
 
 ROUNDS_OF_MANY_QUEUES = 8
-"""With a reminder in each, the undelivered notices reach their limit in the sixth."""
+"""Each round adds a reminder, so the notification backlog is full by round six."""
 
 SOME_ROUNDS = 200
 """Rounds on a small server by default; 10,000 take several minutes."""
@@ -67,7 +67,7 @@ watch.SHORTEST_SECONDS = 0
 server.watch_server = partial(server.watch_server, seconds=0)
 main()
 """
-"""The command without the 2 s between the samples of a round, and with any `--every`."""
+"""Runs the CLI without the 2-second sampling delay or a minimum for `--every`."""
 
 
 def without_aof(link: Link) -> None:
@@ -80,7 +80,7 @@ def without_aof(link: Link) -> None:
 
 @contextmanager
 def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
-    """Yield what makes one more round, and returns the server's ms and the commands for it."""
+    """Yield a function that runs a check and returns its CPU ms and command count."""
     with (
         bare.serving(path) as server,
         Link(server.address, reply_seconds=None) as link,
@@ -102,7 +102,7 @@ def watched(path: str, jobs: int) -> Iterator[Callable[[], tuple[float, int]]]:
 
 
 def healthy(path: str) -> bool:
-    """Count the commands of healthy queues, from one examination of them all to the next."""
+    """Count the commands sent for healthy queues over one full inspection cycle."""
     names, counts = [f"q{number}" for number in range(HEALTHY_QUEUES)], []
     with bare.serving(path) as server, Link(server.address, reply_seconds=None) as link:
         without_aof(link)
@@ -150,7 +150,7 @@ def announced(estimate: float, measured: float) -> bool:
 
 
 def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
-    """Count the commands beside a real application, from one examination of all to the next."""
+    """Count the commands sent for a real application over one full inspection cycle."""
     totals, stop = [], threading.Event()
 
     def count(view: View) -> None:
@@ -174,13 +174,13 @@ def application(_path: str, every: int = APPLICATION_EVERY) -> bool:
 
 
 def busy(path: str) -> bool:
-    """Measure the real command beside the events of 1,000 jobs a second, and that load alone."""
+    """Measure the overhead of `watch` at 1,000 jobs per second."""
     with bare.serving(path) as server, Link(server.address) as link, hook() as receiver:
         without_aof(link)
         idle(link, "mails", 100)
 
         def load() -> float:
-            """Return the share of the time that the server works, in per cent."""
+            """Run the workload and return the server's CPU utilization as a percentage."""
             began, before = time.monotonic(), scrape.spent(link)
             for tenth in range(1, 10 * BUSY_SECONDS + 1):
                 run_jobs(link, "mails", JOBS_A_SECOND // 10)
@@ -222,7 +222,7 @@ def cost(path: str) -> bool:
 
 @contextmanager
 def command(server: bare.Bare, *options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Run `watch` with rounds that follow each other at once; yield it and the URL of its page."""
+    """Run `watch` with no delay between checks, and yield the process and its URL."""
     port = ports.claim(0, option="")
     words = ["watch", str(server.address), "--every", "1ms", "--listen", str(port), *options]
     program = [sys.executable, "-c", HURRIED, *words, "--state", server.folder / "state"]
@@ -241,7 +241,7 @@ def visit(page: str) -> None:
 
 
 def megabytes(pid: int, field: str = "VmHWM") -> float:
-    """Return the most resident memory that a process has had, or another field of its status."""
+    """Return a memory field of a process in MB, by default its peak resident size."""
     status = Path(f"/proc/{pid}/status").read_text()
     return int(status.partition(f"{field}:")[2].split()[0]) * 1024 / 1e6
 
@@ -267,7 +267,7 @@ def memory(path: str) -> bool:
 
 
 def history(file: Path) -> bool:
-    """Record made-up figures of 1,000 queues for the last two weeks, and measure the file.
+    """Record two weeks of synthetic stats for 1,000 queues and measure the file size.
 
     Its size depends on the points that it has, and not on the rounds in each. So one round is
     recorded for each point that exists at the end of a week.
@@ -311,7 +311,7 @@ PARTS = {part.__name__: part for part in (weeks, application, healthy, busy, cos
 
 
 def run(part: str = "", *numbers: str) -> bool:
-    """Measure one part or all, and print; tell whether all limits are kept."""
+    """Run one benchmark, or all of them, and return whether they passed."""
     if not (path := binaries.find_embedded()):
         print("watch: no embedded server on this machine")
         return True

@@ -1,7 +1,7 @@
 """`python -m record [DRILL…] [--server RELEASE] [--compare] [--fresh] [--page]`: the drill record.
 
-Runs what is not on record yet, all servers beside each other, and writes docs/drill-record.md.
-Ended half-way it goes on where it was, the next time; a batch is on record whole or not at all.
+Runs the missing batches for all servers in parallel, and writes docs/drill-record.md. Batches are
+recorded atomically, so an interrupted run resumes where it stopped.
 """
 
 import argparse
@@ -17,11 +17,11 @@ from record.plan import Wanted
 from sturdis.drill.configurations import CONFIGURATIONS, DEPLOYMENT
 
 NICE = 10
-"""The record takes an hour; whoever works on the machine meanwhile goes first."""
+"""A full run takes an hour, so it runs at low priority."""
 
 
 def main(words: Sequence[str]) -> int:
-    """Run what is asked for; 1 when a batch of ours is no pass."""
+    """Run the requested batches. Return 1 if a batch on our configuration does not pass."""
     asked = parse(words)
     rows = [one for one in matrix.ROWS if not asked.server or str(one) in asked.server]
     wanted = list(wanted_of(asked, rows))
@@ -49,7 +49,7 @@ def parse(words: Sequence[str]) -> argparse.Namespace:
 
 
 def wanted_of(asked: argparse.Namespace, rows: Sequence[Row]) -> Sequence[Wanted]:
-    """Give the batches that are asked for."""
+    """Return the batches selected on the command line."""
     if asked.compare:
         names = asked.configuration or list(CONFIGURATIONS)
         every = plan.comparison(asked.drills, names)
@@ -60,7 +60,7 @@ def wanted_of(asked: argparse.Namespace, rows: Sequence[Row]) -> Sequence[Wanted
 
 
 def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[Wanted]) -> int:
-    """Have a process for each server run its batches: a rig belongs to the thread that made it."""
+    """Run each server's batches in a separate process, since rigs are thread-bound."""
     for row in rows:
         if missing := row.missing():
             sys.stdout.write(f"{row}: not run: {missing}\n")
@@ -72,11 +72,11 @@ def run_all(words: Sequence[str], rows: Sequence[Row], wanted: Sequence[Wanted])
         return max((one.wait() for one in running), default=0)
     finally:
         for one in running:
-            one.wait()  # after Ctrl-C: each undoes what it broke
+            one.wait()  # after Ctrl-C, let each worker undo its faults
 
 
 def work(wanted: Sequence[Wanted]) -> int:
-    """Run what is not on record, one after the other; 1 when a batch of ours is no pass."""
+    """Run the unrecorded batches in order. Return 1 if any on our config does not pass."""
     ended = 0
     for one in wanted:
         if batches.key(one) in {done.key for done in results.read()}:

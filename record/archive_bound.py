@@ -1,7 +1,7 @@
-"""`python -m record.archive_bound [--trials N]`: when writes are refused without a store.
+"""`python -m record.archive_bound [--trials N]`: time write blocking in a storage outage.
 
-Each trial takes the store away at a random moment while a client writes without a pause, and gives
-it back. The bound is `archive.maxLoss: 5s`.
+Each trial makes the backup storage unavailable at a random time while a client writes continuously,
+and then restores it. The limit is `archive.maxLoss: 5s`.
 """
 
 import argparse
@@ -21,11 +21,11 @@ from sturdis.data.archive.stream.writer.archiver import EVERY
 from sturdis.model.address import Address
 
 LONGEST = 2.0
-"""Most seconds of writes before the store is taken away."""
+"""The maximum delay before the storage outage starts."""
 
 
 def main(words: list[str]) -> int:
-    """Run the trials, and print how long writes were accepted without a store, and refused with."""
+    """Run the trials, and print how long it took to block and unblock writes."""
     parser = argparse.ArgumentParser(prog="python -m record.archive_bound")
     parser.add_argument("--trials", type=int, default=10)
     trials = parser.parse_args(words).trials
@@ -59,10 +59,10 @@ def main(words: list[str]) -> int:
 
 
 def write(link: Link, *, while_accepted: bool) -> float:
-    """Write until that is refused, or accepted again; return how many seconds that took."""
+    """Write until the server starts or stops rejecting writes. Return the elapsed seconds."""
     begin = time.monotonic()
     while (link.call("SET", "key", "value") == b"OK") == while_accepted:
-        time.sleep(0.005)  # a server tells nobody when it refuses writes
+        time.sleep(0.005)  # poll, because the server sends no notification
     return time.monotonic() - begin
 
 

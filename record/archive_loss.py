@@ -1,4 +1,6 @@
-"""`python -m record.archive_loss [--trials N] [--every SECONDS]`: what a total loss costs.
+"""Measure how many jobs are lost when only the backup survives.
+
+Usage: `python -m record.archive_loss [--trials N] [--every SECONDS]`
 
 Each trial kills a server and its archiver (SIGKILL) at a random moment of a BullMQ load, forgets
 the server's data, restores the last moment from the archive, and accounts for every job.
@@ -24,16 +26,16 @@ from sturdis.drill.events import Acknowledged
 from sturdis.model.address import Address
 
 LONGEST = 5.0
-"""Seconds that the load runs at the most, from its first jobs on."""
+"""The maximum duration of the workload after its first jobs."""
 
 
 class Trial(Struct, frozen=True):
-    """One total loss."""
+    """The result of one data loss trial."""
 
     acknowledged: int
     lost: int
     window: float
-    """Seconds from the oldest lost job to the kill; 0: none is lost."""
+    """Seconds from the oldest lost job to the kill, or 0 if no job was lost."""
 
 
 def main(words: list[str]) -> int:
@@ -59,7 +61,7 @@ def main(words: list[str]) -> int:
 
 
 def trial(folder: Path, every: str, language: str) -> Trial:
-    """Lose everything but the store, and account for the jobs."""
+    """Kill the server and the backup process, restore, and count the lost jobs."""
     log, store = folder / "log", open_store((folder / "archive").as_uri())
     with start_server(folder / "live", *SETTINGS) as server:
         target = f"redis://{LOOPBACK}:{server.port}"

@@ -1,4 +1,4 @@
-"""One batch: a drill is run as a user runs it, and counted."""
+"""Run one batch of drill rounds and summarize the result."""
 
 import os
 import platform
@@ -28,23 +28,23 @@ from sturdis.drill.verdict import Outcome
 from sturdis.model.report import Verdict
 
 TOLD = 3
-"""Reasons of a verdict that go on record."""
+"""The maximum number of failure reasons recorded per batch."""
 
 
 def server_of(wanted: Wanted) -> str:
-    """Name the server that a batch runs on: `redis 7.0.15`."""
+    """Return the name of a batch's server, such as `redis 7.0.15`."""
     return str(binaries.inspect(wanted.row.server))
 
 
 def key(wanted: Wanted) -> tuple[object, ...]:
-    """Give what a batch on record has as its key."""
+    """Return the key that identifies a recorded batch."""
     guarded = wanted.configuration == DEPLOYMENT
     where = wanted.drill, server_of(wanted), wanted.configuration, guarded
     return *where, wanted.seed, wanted.rounds
 
 
 def run(wanted: Wanted) -> Batch:
-    """Run a batch and count it; the run's folder is kept where it is no pass, for a look.
+    """Run and summarize a batch, keeping its directory for debugging unless it passes.
 
     Raises:
         SturdisError: The drill could not be run at all.
@@ -69,11 +69,11 @@ def run(wanted: Wanted) -> Batch:
 
 
 def scenario_of(wanted: Wanted) -> Scenario:
-    """Return the drill of a batch, in a hurry if the batch is."""
+    """Return the scenario for a batch, with shorter rounds if requested."""
     scenario = scenario_files.find(wanted.drill)
     if not wanted.hurried or scenario.load is None:
         return scenario
-    # A round that hit nothing fails a drill of three; of a thousand it is left out of the count.
+    # A round that affects no jobs fails a short drill, but is only excluded from the count here.
     figures = {name: one for name, one in scenario.expect.figures.items() if name != "unmet"}
     return msgspec.structs.replace(
         scenario,
@@ -84,21 +84,21 @@ def scenario_of(wanted: Wanted) -> Scenario:
 
 
 def is_a_trial(wanted: Wanted, batch: Batch) -> bool:
-    """Tell whether a batch of the record tried anything: its load may not have got ready.
+    """Return whether a batch should be recorded.
 
-    It is run again the next time.
+    A batch whose workload never became ready is retried on the next run.
     """
     return not wanted.hurried or batch.verdict is not Verdict.UNKNOWN or batch.acknowledged > 0
 
 
 def local() -> list[Scenario]:
-    """Give the drills that a machine of one's own can run."""
+    """Return the drills that can run without a cluster."""
     in_cluster = {Ability.DELETE_POD, Ability.NODE}
     return [one for one in scenario_files.shipped() if not in_cluster & {*one.needs}]
 
 
 def line(batch: Batch) -> str:
-    """Say what a batch came to, as it ends."""
+    """Return a one-line summary of a finished batch."""
     what = f"{batch.drill} on {batch.server}, {batch.configuration}, seed {batch.seed}"
     cost = f"{batch.acknowledged} acknowledged, {batch.lost} LOST, {batch.excused} excused"
     why = "".join(f"; {reason}" for reason in batch.reasons)
@@ -107,7 +107,7 @@ def line(batch: Batch) -> str:
 
 
 def of(wanted: Wanted, scenario: Scenario, ended: Outcome, seconds: float) -> Batch:
-    """Count a run."""
+    """Build a batch record from the outcome of a drill."""
     account, timing = ended.account, ended.timing
     lost: list[LostJob] = []
     excused: list[LostJob] = []
@@ -141,7 +141,7 @@ def of(wanted: Wanted, scenario: Scenario, ended: Outcome, seconds: float) -> Ba
 
 
 def rounds_of(losses: Sequence[LostJob]) -> set[int]:
-    """Give the rounds that cost jobs; 0 stands for those that no fault came after."""
+    """Return the rounds that lost jobs, using 0 for losses without an associated fault."""
     faults = (one.destroyed or one.kill for one in losses)
     return {fault.round if fault else 0 for fault in faults}
 
@@ -154,7 +154,7 @@ def host() -> Host:
 
 @cache
 def commit() -> str:
-    """Name the commit that is checked out; `+` where files differ from it."""
+    """Return the current commit, with a `+` suffix if the working tree is dirty."""
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty=+", "--abbrev=10"]
     try:
         told = subprocess.run(git, check=True, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""`python -m record.journal [--package bull] SEED…`: the journal under random accidents.
+"""`python -m record.journal [--package bull] SEED…`: test the journal with random losses.
 
 A seed orders the five accidents and two healthy rounds, and places a burst and the kills of the
 archiver (SIGKILL) among them. After each round come the restores that `archive status` advises, and
@@ -30,19 +30,19 @@ LAST_SECONDS = 1.0
 
 
 class Round(Struct, frozen=True):
-    """Some seconds of traffic."""
+    """A period of traffic with scheduled events."""
 
     kind: str
     queue: str
-    """The one that an obliterate or a drain hits."""
+    """The queue to obliterate or drain."""
     rate: int
     bulk: int
-    """The jobs of one `addBulk` of its burst; 0: it has none."""
+    """The number of jobs per `addBulk` call in the burst, or 0 for no burst."""
     steps: Sequence[tuple[float, str]]
-    """What happens, by seconds from its start."""
+    """The scheduled steps, with their offsets in seconds from the start of the round."""
 
     def __str__(self) -> str:
-        """Return it in one line."""
+        """Return a one-line summary."""
         kind = f"{self.kind} of {self.queue}" if self.kind in ("obliterate", "drain") else self.kind
         steps = ", ".join(f"{step} {seconds:.1f}" for seconds, step in self.steps)
         return f"{kind} at {self.rate:,} jobs a second ({steps})"

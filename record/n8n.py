@@ -134,7 +134,7 @@ class N8n:
 
 
 def main(words: list[str]) -> int:
-    """Play the three scenes."""
+    """Run the three scenarios."""
     parser = argparse.ArgumentParser(prog="python -m record.n8n")
     parser.add_argument("program", type=Path, help="node_modules/.bin/n8n of an installed n8n")
     parser.add_argument("--isolated", action="store_true", help=argparse.SUPPRESS)
@@ -197,7 +197,7 @@ def killed_worker(n8n: N8n) -> None:
 
 
 def flush_and_undo(n8n: N8n) -> None:
-    """Flush waiting jobs while no worker runs, and type the restore that Sturdis prints."""
+    """Flush waiting jobs while no worker runs, then run the suggested restore command."""
     say("\n# A flush and its undo")
     store = str(n8n.folder / "archive")
     command = (*STURDIS, "archive", "run", n8n.target, store, "--json")
@@ -235,7 +235,7 @@ def sturdis(*arguments: str) -> str:
 
 
 def say(text: str) -> None:
-    """Print at once, since a scene takes minutes."""
+    """Print a line and flush it, because a scenario takes minutes."""
     sys.stdout.write(f"{text}\n")
     sys.stdout.flush()
 

@@ -1,4 +1,4 @@
-"""docs/drill-record.md: what is between its markers is made from the batches on record."""
+"""Generate the tables in docs/drill-record.md from the recorded batches."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -12,7 +12,7 @@ PAGE = ROOT / "docs/drill-record.md"
 
 
 def render(page: str, batches: Sequence[Batch]) -> str:
-    """Give the page with its tables made anew; all else stays as it is.
+    """Return the page with its tables regenerated.
 
     Raises:
         ValueError: It lacks a pair of markers.
@@ -32,12 +32,12 @@ def render(page: str, batches: Sequence[Batch]) -> str:
 
 
 def is_of_the_record(batch: Batch) -> bool:
-    """Tell whether a batch is one of the thousand rounds, rather than one of the comparison."""
+    """Return whether a batch belongs to the main series rather than the comparison."""
     return any(many.drill == batch.drill and many.rounds == batch.rounds for many in plan.RECORD)
 
 
 def is_compared(batch: Batch) -> bool:
-    """Tell whether a batch is one of the comparison: all of it runs on one server."""
+    """Return whether a batch belongs to the configuration comparison."""
     known = {(many.drill, many.rounds) for many in plan.COMPARED}
     where = tables.release_of(batch.server)
     return where == plan.COMPARED_ON and (batch.drill, batch.rounds) in known
@@ -71,7 +71,7 @@ def reasons(batches: Sequence[Batch]) -> list[str]:
 
 
 def host_line(batches: Sequence[Batch]) -> str:
-    """Say when and where the record was taken, and on which servers."""
+    """Describe the dates, host and server versions of the recorded batches."""
     hosts = [one.host for one in batches if one.host]
     if not hosts:
         return "Nothing is on record yet."
@@ -84,5 +84,5 @@ def host_line(batches: Sequence[Batch]) -> str:
 
 
 def write(page: Path = PAGE) -> None:
-    """Make the page's tables from what is on record."""
+    """Update the page's tables from the recorded results."""
     page.write_text(render(page.read_text(), results.read()))

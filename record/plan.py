@@ -1,4 +1,4 @@
-"""What goes on record: which drills, how many rounds in how many batches, on which servers."""
+"""The drills, batch sizes and servers that make up the drill record."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -12,7 +12,7 @@ from sturdis.drill.scenario import Scenario
 
 @dataclass(frozen=True)
 class Wanted:
-    """One batch to be run; its seed decides every round of it."""
+    """A batch to run. The seed determines all of its rounds."""
 
     drill: str
     row: Row
@@ -20,13 +20,13 @@ class Wanted:
     rounds: int
     configuration: str = DEPLOYMENT
     hurried: bool = False
-    """Whether faults come after 0.2 to 1.3 s under the load of RATES, so that a thousand
-    take an hour and every phase of the 1 s between two fsyncs is met."""
+    """Whether to inject faults after 0.2 to 1.3 seconds of load at `RATES`. This fits 1,000 rounds
+    into an hour and covers the whole 1-second fsync interval."""
 
 
 @dataclass(frozen=True)
 class Many:
-    """So many rounds of a drill in batches of one verdict each, their seeds from 1 on."""
+    """A series of equal batches of one drill, with seeds starting at 1."""
 
     drill: str
     rounds: int
@@ -37,10 +37,10 @@ RECORD = (Many("kill-9", 50, 20), Many("power-cut", 30, 10))
 """1,000 kills and 300 power cuts for each server."""
 
 UNDER_LOAD = (0.2, 1.3)
-"""Seconds, shortest and longest."""
+"""The minimum and maximum duration of the load before a fault."""
 
 RATES = {"kill-9": 10.0, "power-cut": 20.0}
-"""Adds a second: a cut that meets no job proves nothing."""
+"""Jobs added per second. A fault must affect jobs to be a meaningful test."""
 
 COMPARED = (
     Many("kill-9", 10, 1), Many("power-cut", 10, 1), Many("torn-multi", 1, 1),
@@ -50,11 +50,11 @@ COMPARED = (
 """Drills that are run on each configuration."""
 
 COMPARED_ON = "redis-8.0"
-"""One server for all of them: what differs is the configuration alone."""
+"""All comparisons use the same server, so that only the configuration varies."""
 
 
 def record(drills: Sequence[str], rows: Sequence[Row]) -> Iterator[Wanted]:
-    """Give the batches of the record, drills and servers taking turns: it grows evenly."""
+    """Yield the main batches, interleaving drills and servers so that they progress evenly."""
     every = [
         (seed / many.batches, many, seed)
         for many in RECORD
@@ -67,7 +67,7 @@ def record(drills: Sequence[str], rows: Sequence[Row]) -> Iterator[Wanted]:
 
 
 def comparison(drills: Sequence[str], configurations: Sequence[str]) -> Iterator[Wanted]:
-    """Give the batches of the comparison."""
+    """Yield the batches of the comparison."""
     (row,) = (one for one in matrix.ROWS if str(one) == COMPARED_ON)
     for many in COMPARED:
         if drills and many.drill not in drills:
@@ -79,7 +79,7 @@ def comparison(drills: Sequence[str], configurations: Sequence[str]) -> Iterator
 def others(
     drills: Sequence[str], rows: Sequence[Row], scenarios: Iterable[Scenario]
 ) -> Iterator[Wanted]:
-    """Give one batch of each other drill, with the rounds that its file says."""
+    """Yield one batch for each remaining drill, with its default number of rounds."""
     known = {many.drill for many in RECORD}
     for one in scenarios:
         if one.name not in known and (not drills or one.name in drills):

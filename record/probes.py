@@ -1,7 +1,7 @@
-"""`python -m record.probes [RELEASE]`: who sees that a server refuses writes.
+"""`python -m record.probes [RELEASE]`: check which probes detect rejected writes.
 
-Each configuration's server is brought to refuse writes by its own disk: an fsync of its append-only
-file fails, or, where it has none, its snapshot does. Then it is probed as its probe asks.
+For each configuration, an AOF fsync is made to fail, or a snapshot if AOF is disabled. The server
+is then checked with that configuration's liveness probe.
 """
 
 import shutil
@@ -39,7 +39,7 @@ PROBES = {
 }
 
 WITHIN = 30.0
-"""Longest wait for a refusal, in seconds."""
+"""How long to wait for the server to reject writes."""
 
 COLUMNS = ("configuration", "what failed", "reply to PING", "`redis-cli ping` exits", "its probe")
 
@@ -67,7 +67,7 @@ def probed(name: str, server: str) -> tuple[str, ...]:
 
 
 def fail(rig: Rig) -> str:
-    """Let the disk fail what the server needs of it, until it refuses writes.
+    """Inject a disk failure and wait until the server rejects writes.
 
     Raises:
         TimeoutError: It did not, in `WITHIN` seconds.
@@ -87,13 +87,13 @@ def fail(rig: Rig) -> str:
 
 
 def ping_status(port: int) -> int:
-    """Give the exit status of `redis-cli ping`."""
+    """Return the exit status of `redis-cli ping`."""
     command = ["redis-cli", "-p", str(port), "ping"]
     return subprocess.run(command, capture_output=True, check=False).returncode
 
 
 def told(probe: Probe, words: str, exits: int) -> str:
-    """Say what the probe makes of it."""
+    """Describe how the probe interprets the reply and exit code."""
     match probe:
         case Probe.REPLY:
             return f"alive, and {words} is told" if words != "PONG" else "sees nothing"

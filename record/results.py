@@ -1,4 +1,4 @@
-"""The batches on record: lines of JSON in a file that several processes may append to.
+"""Store batch results in a JSON Lines file that supports concurrent appends.
 
 A batch that is on record is not run again, so a record of many hours can be taken in pieces.
 """
@@ -23,11 +23,11 @@ class Host(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     machine: str
     kernel: str
     load: float
-    """Load average of one minute at its end: what else the machine had to do."""
+    """The one-minute load average at the end of the batch."""
 
 
 class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Some rounds of one drill on one server, and the verdict on all of them."""
+    """The combined result of several rounds of a drill on one server."""
 
     drill: str
     server: str
@@ -37,18 +37,18 @@ class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     verdict: Verdict
     acknowledged: int
     lost: int
-    """Acknowledged jobs lost without an excuse."""
+    """The number of acknowledged jobs that were lost unexpectedly."""
     rounds_lost: int
-    """Rounds that cost such a job."""
+    """The number of rounds with an unexpected loss."""
     excused: int
-    """Acknowledged jobs whose loss evidence excuses: an fsync under way, bytes destroyed."""
+    """Acknowledged jobs whose loss is explained by a pending fsync or destroyed data."""
     rounds_excused: int
     configuration: str = "deployment"
     guarded: bool = True
     oldest: int | None = None
     """Age of the oldest lost job when its fault came, in milliseconds."""
     duplicates: Mapping[str, int] = {}
-    """Starts that a run without faults would not have had, by cause."""
+    """The number of duplicate job runs, by cause."""
     figures: Mapping[str, float | None] = {}
     reasons: tuple[str, ...] = ()
     """Why the verdict is not a pass."""
@@ -59,12 +59,12 @@ class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     @property
     def met(self) -> int:
-        """Rounds that put something at risk; the others prove nothing, and are no trials."""
+        """The number of rounds that put data at risk. Only these count as trials."""
         return self.rounds - int(self.figures.get("unmet") or 0)
 
     @property
     def key(self) -> tuple[str, str, str, bool, int, int]:
-        """What makes it the same batch when it is run again."""
+        """The fields that identify this batch across runs."""
         where = self.drill, self.server, self.configuration, self.guarded
         return *where, self.seed, self.rounds
 
@@ -78,7 +78,7 @@ def encode(batch: Batch) -> bytes:
 
 
 def decode(lines: Iterable[bytes]) -> list[Batch]:
-    """Return the batches in `lines`, the last of each; a line that was cut short is left out."""
+    """Parse batches, keeping the last for each key and skipping truncated lines."""
     found: dict[tuple[object, ...], Batch] = {}
     for line in lines:
         try:
@@ -90,7 +90,7 @@ def decode(lines: Iterable[bytes]) -> list[Batch]:
 
 
 def read(path: Path = RESULTS) -> list[Batch]:
-    """Return the batches on record; none before the first."""
+    """Return the recorded batches, or an empty list if the file does not exist."""
     if not path.exists():
         return []
     return decode(path.read_bytes().splitlines(keepends=True))
@@ -108,7 +108,7 @@ def append(batch: Batch, path: Path = RESULTS) -> None:
 
 
 def forget(keys: "set[tuple[object, ...]]", path: Path = RESULTS) -> None:
-    """Remove the batches with these keys, all or none, so that they are run again."""
+    """Atomically remove the batches with these keys, so that they run again."""
     kept = [batch for batch in read(path) if batch.key not in keys]
     new = path.with_suffix(".new")
     new.write_bytes(b"".join(map(encode, kept)))

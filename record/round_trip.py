@@ -1,6 +1,7 @@
-"""`python -m record.round_trip BACKUP FIRST_SEED COUNT`: many generated programs, and their undo.
+"""`python -m record.round_trip BACKUP FIRST_SEED COUNT`: fuzz backup and restore.
 
-It exits 1 if a program does not come back as it was, and prints the first in its shortest form.
+Exits with 1 if a generated program's jobs are not restored exactly, and prints a minimized version
+of the first failure.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""The tables of the drill record, and the upper bound of a share that they state."""
+"""Format the drill record tables and compute their confidence bounds."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import exp, lgamma, log, log1p
@@ -7,14 +7,14 @@ from record.results import Batch
 from sturdis.model.report import Verdict, tally
 
 CONFIDENCE = 0.95
-"""One-sided: in 95 of 100 records the share is below the bound."""
+"""The one-sided confidence level of the upper bound."""
 
 HALVINGS = 60
-"""Steps of the search: the bound is good to 2^-60."""
+"""Gives the bound a precision of 2^-60."""
 
 
 def upper_bound(seen: int, trials: int, confidence: float = CONFIDENCE) -> float:
-    """Return the upper bound of a share that was seen `seen` times in `trials` trials.
+    """Return the upper confidence bound on the rate of `seen` events in `trials` trials.
 
     Where none was seen it is 1 - (1 - confidence)^(1 / trials), just below 3 / trials.
 
@@ -36,7 +36,7 @@ def upper_bound(seen: int, trials: int, confidence: float = CONFIDENCE) -> float
 
 
 def chance_of_at_most(seen: int, trials: int, share: float) -> float:
-    """Return the chance that at most `seen` of `trials` are hit, each with the chance `share`."""
+    """Return the probability of at most `seen` events in `trials` trials at rate `share`."""
     if share <= 0:
         return 1.0
     if share >= 1:
@@ -85,7 +85,7 @@ def summary_rows(batches: Sequence[Batch], columns: Sequence[str]) -> list[str]:
 
 
 def release_of(server: str) -> str:
-    """Return the name that the record's command has for a server: `redis-7.0`."""
+    """Return the command-line name of a server, such as `redis-7.0`."""
     product, _space, version = server.partition(" ")
     return f"{product}-{'.'.join(version.split('.')[:2])}"
 

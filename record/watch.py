@@ -1,4 +1,4 @@
-"""`python -m record.watch TASK [NUMBER...]`: what `watch` tells of real BullMQ workloads.
+"""`python -m record.watch TASK [NUMBER...]`: test `watch` on real BullMQ workloads.
 
 `departures` lets queues run well, breaks them, and mends them. `healthy [MINUTES [SECONDS]]`
 watches a healthy application with a round every SECONDS.
@@ -36,12 +36,12 @@ DEPARTURES = {
     "crash-loop": ("workers.crashing", "in the middle of jobs"),
     "outage": ("jobs.failing", "failed after all attempts"),
 }
-"""By queue: the id of its alarm and words of its evidence; None if it must raise none."""
+"""The expected alert ID and evidence text for each queue, or None for no alert."""
 
 WELL_SECONDS, BROKEN_SECONDS, MENDED_SECONDS = 70, 110, 160
 
 EXPECTED = ("dead-letters:workers=none", "thumbnails:workers=on-demand")
-"""All that `watch` is told about the healthy application."""
+"""The only expectations configured for the healthy application."""
 
 
 @contextmanager
@@ -66,7 +66,7 @@ def watching(
 
 
 def watch_for(watcher: Watcher, seconds: float) -> list[View]:
-    """Return the rounds of so many seconds, and print their notices."""
+    """Run the watcher for `seconds`, print its notifications, and return the results."""
     stop, views, end = threading.Event(), [], time.monotonic() + seconds
 
     def show(view: View) -> None:
@@ -83,7 +83,7 @@ def watch_for(watcher: Watcher, seconds: float) -> list[View]:
 
 
 def departures() -> bool:
-    """Return whether each harm is told once with its cause, and then its end."""
+    """Return whether each incident is reported once with its cause, and then resolved."""
     with watching(SUPPORT / "departures.mjs", every=5) as (watcher, app):
         early = [notice for view in watch_for(watcher, WELL_SECONDS) for notice in view.told]
         phases = []
@@ -108,7 +108,7 @@ def departures() -> bool:
 
 
 def healthy(minutes: int = 60, every: int = 60) -> bool:
-    """Print all that is told of a healthy application; return whether that is nothing."""
+    """Watch a healthy application, and return whether it caused no notifications."""
     with watching(SUPPORT / "application.mjs", every, EXPECTED) as (watcher, _app):
         views = watch_for(watcher, 60 * minutes)
     told = sum(len(view.told) for view in views)

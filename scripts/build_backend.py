@@ -1,4 +1,4 @@
-"""Builds as flit_core does, with two changes to the wheel; docs/decisions/program.md.
+"""A flit_core build backend that patches the wheel; see docs/decisions/program.md.
 
 It adds type stubs for the documented modules that have moved. On musl, it leaves out the
 dependencies that have no wheel there, since no environment marker tells Alpine from Debian.
@@ -35,7 +35,7 @@ FORMER = Path(__file__).parent.parent / "src/sturdis/former"
 
 
 def prepare_metadata_for_build_wheel(metadata_directory: str, *more: Any, **named: Any) -> str:
-    """Write the metadata from which an installer learns the dependencies."""
+    """Write the wheel metadata, omitting glibc-only dependencies on musl."""
     name = buildapi.prepare_metadata_for_build_wheel(metadata_directory, *more, **named)
     if IS_MUSL:
         metadata = Path(metadata_directory, name, "METADATA")
@@ -54,7 +54,7 @@ def build_wheel(wheel_directory: str, *more: Any, **named: Any) -> str:
 
 
 def build_editable(wheel_directory: str, *more: Any, **named: Any) -> str:
-    """Build the wheel of `pip install -e`."""
+    """Build an editable wheel for `pip install -e`."""
     name = buildapi.build_editable(wheel_directory, *more, **named)
     _adapt(Path(wheel_directory, name), {})
     return name

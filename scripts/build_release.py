@@ -58,7 +58,7 @@ def build(description: str, output: Path) -> None:
 
 
 def main() -> None:
-    """Build both files."""
+    """Build the wheel and the source distribution."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("repository_url", help="the repository's page on GitHub")
     parser.add_argument("tag", help="the tag of the release")

@@ -34,7 +34,7 @@ if (location.protocol === "file:") {
 
 
 def site_path(source: Path) -> Path:
-    """Return the path of a file or directory of the repository among the site's sources."""
+    """Map a repository path to its location in the site's source tree."""
     if source.is_relative_to(DOCS):
         return source.relative_to(DOCS)
     path = "repository" / source.relative_to(ROOT)

@@ -1,4 +1,4 @@
-"""Draws the pictures of `verify` and `doctor` from real runs: `python scripts/picture.py docs`."""
+"""Generate screenshots of `verify` and `doctor`: `python scripts/picture.py docs`."""
 
 import asyncio
 import io
@@ -23,7 +23,7 @@ README_WIDTH = 88
 
 
 def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
-    """Return what one command of Sturdis prints on a terminal, with its colours."""
+    """Run a Sturdis command in a pseudo-terminal and return its colored output."""
     leader, follower = pty.openpty()
     command = [sys.executable, "-m", "sturdis", *arguments]
     environ = {**os.environ, "COLUMNS": str(width), "STURDIS_COMMAND": "sturdis"}
@@ -35,7 +35,7 @@ def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
         try:
             while part := os.read(leader, 4096):
                 printed += part
-        except OSError:  # how Linux says that the terminal's other end is closed
+        except OSError:  # raised on Linux when the other end of the terminal is closed
             pass
         process.wait()
     os.close(leader)
@@ -43,7 +43,7 @@ def seen_on_a_terminal(*arguments: str, width: int = WIDTH) -> str:
 
 
 def verify_a_stock_server() -> str:
-    """Return what `sturdis verify` says about a server that nobody has configured."""
+    """Return the output of `sturdis verify` for a server with default settings."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -113,9 +113,9 @@ def as_svg(command: str, shown: str, width: int) -> str:
         Text.from_ansi(f"$ sturdis {command} redis://127.0.0.1:6379\n{shown}"), soft_wrap=True
     )
     svg = console.export_svg(title=f"sturdis {command}")
-    svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)  # no fonts from elsewhere
+    svg = re.sub(r"@font-face \{.*?\}\s*", "", svg, flags=re.DOTALL)  # avoid loading external fonts
     svg = re.sub(r"\s*<!--.*?-->", "", svg)
-    return re.sub(r"terminal-\d+", "terminal", svg)  # the same run draws the same bytes
+    return re.sub(r"terminal-\d+", "terminal", svg)  # keep the output reproducible
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ def _wrap(text: str, indent: str = "") -> str:
 
 
 def _paragraph(text: str) -> str:
-    """Return a paragraph of help as Markdown. One that begins with a backspace keeps its lines."""
+    """Convert a help paragraph to Markdown. A leading backspace disables wrapping."""
     if not text.startswith("\b"):
         return _wrap(" ".join(text.split()))
     lines = text.split("\n")[1:]
@@ -101,7 +101,7 @@ def _command(ctx: click.Context, described: dict[Row, str]) -> Iterator[str]:
     for row in _rows(command.params, ctx):
         if row not in described:
             items.append(_item(row))
-            if ctx.parent.parent:  # only the subcommands of one verb refer to each other
+            if ctx.parent.parent:  # only subcommands in the same group refer to each other
                 described[row] = path
         elif described[row].split()[:1] == [ctx.parent.info_name]:
             repeated.setdefault(described[row], []).append(f"`{row[0].split()[0].rstrip(',')}`")

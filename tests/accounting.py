@@ -1,6 +1,6 @@
 """A pytest plugin that accounts for every collected test, so that CI runs each exactly once.
 
-For the cluster's tests it also says what a rerun may excuse: docs/decisions/tests.md#reruns.
+It also decides which failed cluster tests may be rerun; see docs/decisions/tests.md#reruns.
 """
 
 from pathlib import Path
@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 MOST_FILES = 8
-"""Failures in more files than this are not the noise of a shared machine."""
+"""Failures in more files than this are not treated as flaky."""
 
 LEFT_OUT = "left out"
-"""The property of a test's report that names a missing part which kept it, or an example, back."""
+"""The report property naming the missing dependency of a skipped test or example."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -28,7 +28,7 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Account())
 
 
-@pytest.hookimpl(trylast=True)  # the servers' turns are decided among all tests
+@pytest.hookimpl(trylast=True)  # servers must be assigned before any tests are deselected
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if noted := config.getoption("without_passed"):
         passed = set(noted.read_text().splitlines())
@@ -46,7 +46,7 @@ def file_of(nodeid: str) -> str:
 
 
 class Account:
-    """The outcome of each collected test, as the controlling process hears of it."""
+    """Tracks the outcome of each collected test in the controller process."""
 
     def __init__(self) -> None:
         self.collected: set[str] = set()

@@ -1,4 +1,4 @@
-"""Processes, the order of tests, tiers, and where tests keep what a user keeps at home."""
+"""Shared pytest setup: worker count, test order, tiers and isolated home directories."""
 
 import contextlib
 import gc
@@ -21,16 +21,15 @@ from tests.support import preloaded
 
 pytest_plugins = ["tests.selection", "tests.summary"]
 
-# A shell that runs the tests in the background has them ignore Ctrl-C, and nohup the end of its
-# terminal: so would all that they start.
+# Background shells ignore SIGINT and nohup ignores SIGHUP. Restore the defaults, or child processes
+# would inherit this.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
-# All that collection makes stays: to search it for garbage again and again costs seconds.
+# Objects created during test collection stay alive, so garbage collection would waste seconds.
 gc.disable()
 
-# How long an example takes says something of the machine; benchmarks are for that. The examples
-# are seeded, so that a commit which has passed once passes again.
+# Disable deadlines, which depend on machine speed. Seed the examples for reproducible results.
 hypothesis.settings.register_profile("sturdis", deadline=None, derandomize=True)
 hypothesis.settings.load_profile("sturdis")
 
@@ -54,10 +53,10 @@ LONG = tuple(
         "cluster/test_sentinel.py", "cluster/test_verify.py",
     )
 )  # fmt: skip
-"""Files that take about a minute or more, most of it to wait."""
+"""Test files that take a minute or more, mostly spent waiting."""
 
 LONGEST = tuple(f"tests/cluster/test_{name}.py" for name in ("gitops", "monitoring", "topology"))
-"""Files of the groups that decide how long the cluster's tests take."""
+"""The files that dominate the run time of the cluster tests."""
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -78,7 +77,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep the tests of a file in one process, since they share servers; begin with long files.
 
-    The others are shuffled, always alike: some wait for servers while others compute.
+    The rest are shuffled deterministically to mix I/O-bound and CPU-bound tests.
     """
     for item in items:
         if item.get_closest_marker("xdist_group") is None:
@@ -87,14 +86,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Search what tests make for garbage, and not what collection made."""
+    """Re-enable garbage collection, excluding objects created during test collection."""
     gc.freeze()
     gc.set_threshold(FEW_COLLECTIONS)
     gc.enable()
 
 
 def place(item: pytest.Item) -> float:
-    """Return where a test stands, from 0 to 1: no processor waits for a long one at the end."""
+    """Return a sort key that starts slow tests early, so that workers finish together."""
     if item.get_closest_marker("alone"):  # later it would wait for long ones to end
         return -1
     group = repr(item.get_closest_marker("xdist_group")).encode()
@@ -156,7 +155,7 @@ USERS_OWN = (
 
 @pytest.fixture(autouse=True, scope="session")
 def common_home(tmp_path_factory: pytest.TempPathFactory):
-    """Keep what outlives one test away from the user's own home."""
+    """Provide a temporary home directory for fixtures that outlive a single test."""
     with environment_at(tmp_path_factory.mktemp("common-home")):
         os.environ.update(THRIFTY_GO)
         # No test calls a public server, and each TLS client would parse all public authorities.
@@ -168,13 +167,13 @@ def common_home(tmp_path_factory: pytest.TempPathFactory):
 
 @pytest.fixture(scope="session")
 def homes(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Return a folder for all homes: pytest lists its own whenever it makes another in it."""
+    """Return a parent for the home directories, avoiding pytest's scan on each mktemp."""
     return tmp_path_factory.mktemp("homes")
 
 
 @pytest.fixture(autouse=True)
 def home(common_home: None, homes: Path):
-    """Give every test a home of its own: nothing of the user's is read or written."""
+    """Give each test an isolated home directory."""
     home = Path(tempfile.mkdtemp(dir=homes))
     with environment_at(home):
         yield home

@@ -121,7 +121,7 @@ def needs_usual_ports(path: Path) -> bool:
 
 
 def matches(printed: str, expected: str) -> bool:
-    """Tell whether what was printed is what the document says."""
+    """Return whether the output matches the documented output."""
     lines = [
         r"(?:.*\n)*?" if line.strip() == "…" else re.escape(line).replace("…", ".*") + r"\n"
         for line in expected.splitlines()

@@ -37,7 +37,7 @@ NEW_EXPORTER = CACHE / "sturdis/exporter/redis_exporter"
 
 @dataclass(frozen=True)
 class Row:
-    """A release of the matrix, the tier that its server is, and how that is found and had."""
+    """A server version in the test matrix, with its tier and how to find or install it."""
 
     product: Product
     release: tuple[int, int]
@@ -68,7 +68,7 @@ class Row:
         return str(binaries.inspect(self.server).release).capitalize()
 
     def missing(self) -> str:
-        """Say why it cannot run here; empty: it can."""
+        """Return why this server is unavailable, or an empty string if it can run."""
         path = self.find()
         if path is None:
             return f"no {self.name} ({self.had_by})"

@@ -1,4 +1,4 @@
-"""A disk on which each fsync takes long, for the programs that are run with it."""
+"""Simulate a slow disk with a preloaded library that delays each fsync."""
 
 import subprocess
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Every verb crossed with every kind of target, as the table in docs/targets.md promises.
+"""Runs every subcommand against every kind of server listed in docs/targets.md.
 
 Each site has the queues `{a}` and `{b}`; in a Cluster they are on different masters. A function of
 `VERBS` runs its verb there, and asserts that it covered both.
@@ -30,7 +30,7 @@ WORKS = "yes"
 
 
 def table() -> dict[tuple[str, str], str]:
-    """Return the cells by verb and kind of target: `yes`, or the code of the refusal."""
+    """Return `yes` or the expected error code for each subcommand and kind of server."""
     section = (ROOT / "docs/targets.md").read_text().partition("## Supported servers by command")[2]
     lines = re.findall(r"(?m)^\| (.*) \|$", section.partition("\n## ")[0])
     (_, *kinds), _rule, *rows = (line.split(" | ") for line in lines)
@@ -43,7 +43,7 @@ def table() -> dict[tuple[str, str], str]:
 
 
 class RefusedError(Exception):
-    """A verb ended with an error; its arguments are the code and the error."""
+    """A command failed. The arguments are the error code and the error details."""
 
 
 def parsed(line):
@@ -58,9 +58,9 @@ class Site:
     """A target of one kind."""
 
     words: Sequence[str]
-    """What names it on a command line."""
+    """The command-line arguments that select this server."""
     homes: dict[str, Address]
-    """Where each queue is, with all rights."""
+    """The address of each queue's server, with full permissions."""
     environ: Mapping[str, str]
     folder: Path
 
@@ -90,7 +90,7 @@ class Site:
         return [self.call(queue, command, f"bull:{queue}:{state}") for queue in QUEUES]
 
     def ask(self, verb, *words, place=None):
-        """Return what a verb printed as JSON, and on stderr.
+        """Run a subcommand, and return its JSON output and stderr.
 
         Raises:
             RefusedError: It ended with an error.
@@ -115,7 +115,7 @@ class Site:
                 process.wait()
 
     def change(self, verb, *words):
-        """Run a verb that must name its server, and where that name came from."""
+        """Run a subcommand, and assert that it prints where the server address came from."""
         _found, said = self.ask(verb, *words)
         assert re.search(r"\(from (the command line|--context)\)", said), said
 
@@ -335,7 +335,7 @@ VERBS = {
 
 
 def cross(site, verb, kind):
-    """Run a verb on a site, and hold what happens against its cell of the table."""
+    """Run a subcommand and compare the outcome with the documented support table."""
     site.fill()
     promised = table()[verb, kind]
     if promised == WORKS:

@@ -1,4 +1,4 @@
-"""CI runs each test once, and gives a second try only to those of the cluster: on small suites."""
+"""Tests that CI runs each test once and retries only cluster tests."""
 
 import os
 import subprocess

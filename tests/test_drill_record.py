@@ -1,4 +1,4 @@
-"""docs/drill-record.md says what is on record, and what is on record survives its writer."""
+"""Tests that docs/drill-record.md is current and that results survive a crash."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""What the manual shows outside its `console` blocks: the library's examples, and the picture."""
+"""Tests for the library examples and screenshots in the manual."""
 
 import html
 import re

@@ -1,4 +1,4 @@
-"""The ACL users of docs/security.md suffice, and our own refusals are no finding."""
+"""Tests that the ACL permissions in docs/security.md are sufficient."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""No command that only reads costs a nearly full server a key, a write or a byte of its data.
+"""Tests that read-only commands are safe on a server that is nearly out of memory.
 
 `SEEDS=40` tries more servers.
 """

@@ -1,4 +1,4 @@
-"""Which tests a run leaves out, and that its summary says so."""
+"""Tests for test selection and for the summary of deselected tests."""
 
 import os
 import subprocess

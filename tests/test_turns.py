@@ -1,4 +1,4 @@
-"""Servers take turns, and no case is lost by that."""
+"""Tests that distributing test cases across servers omits no case."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""The parts of a machine that some tests need: each is there, or missing for a reason.
+"""Optional test dependencies (tiers), and checks for whether each is available.
 
 Whatever starts an optional program gets it from `program`, which declares the tier. A test that
 needs a part in another way says `@pytest.mark.tier("node")`. Where the part is missing the test is
@@ -31,7 +31,7 @@ ROOT = Path(__file__).parent.parent
 OLDEST_NODE = 20  # ioredis 6 asks for it
 
 USUAL_PORTS = (6379, 9121, 16390)
-"""Those that the commands of the documents listen on; `make up` on the first two."""
+"""Ports used by commands in the docs. `make up` listens on the first two."""
 
 
 def _exporter() -> str:
@@ -73,7 +73,7 @@ def _gitops() -> str:
 
 
 def _controllers(*names: str) -> str:
-    """Say why controllers do not run on a cluster: not built, or it is the user's own."""
+    """Return why controllers are unavailable: not built, or the cluster is external."""
     if missing := binaries.missing(binaries.GITOPS, *names, "crds"):
         return f"not built: {', '.join(missing)} (make cluster GITOPS=1)"
     found = clusters.find()
@@ -344,14 +344,14 @@ TIERS: dict[str, tuple[str, Callable[[], str]]] = {
     "azurite": ("Azurite, for archives in Azure", buckets.azurite_missing),
     "usual-ports": ("ports that documents name are free", _usual_ports),
 }
-"""Name to what the part is, and the function that says why it is missing; empty: it is there."""
+"""Maps each tier to its description and a function that returns why it is missing."""
 
 
 REQUIRED = os.environ.get("STURDIS_REQUIRE_TIERS") == "1"
-"""Whether a missing part fails the tests instead of leaving them out: CI's way."""
+"""Whether a missing tier fails tests instead of skipping them, as in CI."""
 
 OPTIONAL = os.environ.get("STURDIS_OPTIONAL_TIERS", "").split()
-"""Parts that may be missing even then."""
+"""Tiers that may be missing even when tiers are required."""
 
 PROGRAMS = {
     "node": ("node", "older-bullmq"),
@@ -369,11 +369,11 @@ NEEDED = "needed"
 
 
 class TierRequiredError(Exception):
-    """A part is missing where all are required."""
+    """A required tier is missing."""
 
 
 def left_out(name: str, test: pytest.Item) -> str:
-    """Return why what needs the part `name` is left out of `test`; empty: it runs.
+    """Return why `test` cannot use a tier, or an empty string if it can.
 
     Raises:
         TierRequiredError: The part is missing, and all are required.
@@ -401,13 +401,13 @@ def program(name: str) -> str:
 
 
 def lacks(name: str) -> bool:
-    """Return whether the running test must do without a part, and note that it is not whole."""
+    """Return whether a tier is missing, and record that on the running test."""
     return bool(left_out(name, running_test) if running_test else missing(name))
 
 
 @cache
 def missing(name: str) -> str:
-    """Say why the part `name` is missing; empty when it is there."""
+    """Return why a tier is missing, or an empty string if it is available."""
     return TIERS[name][1]()
 
 

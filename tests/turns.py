@@ -1,4 +1,4 @@
-"""Servers that take turns: where the release hardly matters, each case runs on one of its servers.
+"""Runs each version-independent test case on only one of its servers.
 
 docs/decisions/tests.md#turns.
 """

@@ -5,7 +5,7 @@ import gc
 from sturdis.access import system
 
 FEW_COLLECTIONS = 50_000
-"""Threshold of the garbage collector: with Python's 700, imports take a tenth longer."""
+"""Garbage collector threshold. Imports take 10% longer with Python's default of 700."""
 
 
 def main() -> None:

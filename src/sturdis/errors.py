@@ -7,7 +7,7 @@ OK = 0
 CHECK_FAILED = 1
 USAGE = 2
 UNDETERMINED = 3
-COMMAND_NOT_FOUND = 127  # what a shell, env(1) and timeout(1) answer
+COMMAND_NOT_FOUND = 127  # Same as shells, env(1) and timeout(1)
 BUG = 70  # EX_SOFTWARE of sysexits.h
 INTERRUPTED = 130  # 128 + SIGINT, as a shell reports it
 
@@ -148,7 +148,7 @@ CODES: Mapping[str, str] = {
 
 
 class SturdisError(Exception):
-    """An error for the user.
+    """Base class for user-facing errors.
 
     Args:
         code: A key of `CODES`.
@@ -176,58 +176,58 @@ class UsageError(SturdisError):
 
 
 class SpecError(SturdisError):
-    """Invalid spec."""
+    """Invalid config file."""
 
     exit_status = USAGE
 
 
 class ServerError(SturdisError):
-    """Finding, starting or running the server."""
+    """The server could not be found, started or kept running."""
 
     exit_status = 10
 
 
 class DataError(SturdisError):
-    """The data folder."""
+    """A problem with the data directory."""
 
     exit_status = 11
 
 
 class PortError(SturdisError):
-    """The ports that `up` listens on."""
+    """The local server cannot listen on a port."""
 
     exit_status = 12
 
 
 class TargetError(SturdisError):
-    """Reaching the target."""
+    """The server is unreachable or cannot be used."""
 
     exit_status = 13
 
 
 class ArchiveError(SturdisError):
-    """An archive and its store."""
+    """A problem with a backup or its location."""
 
     exit_status = 19
     object_name = ""
     """The damaged or missing object, or its chain; empty for other errors."""
     is_recorded = False
-    """Whether the damage was noted in the store, or that was tried."""
+    """Whether an attempt was made to record the damage at the backup location."""
 
     def about(self, object_name: str) -> Self:
-        """Name the object that the error is about, and return the error."""
+        """Set the name of the affected object and return the error."""
         self.object_name = object_name
         return self
 
 
 class AccessError(SturdisError):
-    """Logging in to the target."""
+    """Authentication with the server failed."""
 
     exit_status = 14
 
 
 class OutputError(SturdisError):
-    """Writing the output."""
+    """The output could not be written."""
 
     exit_status = 15
 
@@ -235,38 +235,38 @@ class OutputError(SturdisError):
 class DrillError(SturdisError):
     """A drill could not run.
 
-    The result of one that ran is a verdict, not an error.
+    A drill that did run produces a verdict instead of an error.
     """
 
     exit_status = 16
 
 
 class MachineError(SturdisError):
-    """The system's resources."""
+    """A required system resource is unavailable."""
 
     exit_status = 17
 
 
 class CommandError(SturdisError):
-    """The command for `up` to run."""
+    """The command passed to `sturdis up` could not be started."""
 
     exit_status = COMMAND_NOT_FOUND
 
 
 class ClusterError(SturdisError):
-    """A Kubernetes cluster and its objects."""
+    """A problem with a Kubernetes cluster or its objects."""
 
     exit_status = 18
 
 
 class MigrateError(SturdisError):
-    """Moving data to another server."""
+    """A migration to another server failed."""
 
     exit_status = 20
 
 
 class FormatError(SturdisError):
-    """Stored data in a format that a newer Sturdis wrote."""
+    """The data was written by a newer version of Sturdis."""
 
     exit_status = 21
 
@@ -288,11 +288,11 @@ FAMILIES: Mapping[str, type[SturdisError]] = {
     "migrate": MigrateError,
     "format": FormatError,
 }
-"""The exceptions by the first part of their codes."""
+"""Maps each error code prefix to its exception class."""
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
-    """Return a hint that names the closest known word, or else all of them."""
+    """Return a hint with the closest match, or with all valid values if none is close."""
     close = closest(word, known)
     return f'did you mean "{close}"?' if close else f"valid values are {', '.join(known)}"
 
@@ -301,7 +301,7 @@ def closest(word: str, known: Collection[str]) -> str:
     """Return the known word that `word` may be a misspelling of, or an empty string."""
     import difflib
 
-    tolerance = max(1, len(word) // 3)  # difflib alone takes "tls" for "tools"
+    tolerance = max(1, len(word) // 3)  # difflib alone would match "tls" to "tools".
     similar = [
         candidate
         for candidate in known
@@ -311,7 +311,7 @@ def closest(word: str, known: Collection[str]) -> str:
 
 
 class suppress_codes:  # noqa: N801  named like `contextlib.suppress`
-    """A context manager that ends its block quietly at an error with one of the codes."""
+    """A context manager that suppresses Sturdis errors with any of the given codes."""
 
     def __init__(self, *codes: str) -> None:
         self._codes = codes

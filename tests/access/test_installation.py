@@ -1,4 +1,4 @@
-"""How Sturdis was installed is seen from its folder."""
+"""Detecting the installation method from the install directory."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What is typed to name a deployment in a cluster, and what of it does not go together."""
+"""Validation of the options that select a Kubernetes deployment."""
 
 import os
 import threading

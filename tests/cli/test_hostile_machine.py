@@ -1,4 +1,4 @@
-"""A machine that gives too little, and neighbours that are not what they seem: told plainly."""
+"""Clear errors on hosts with limited resources or unusual setups."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Which word of a command line is the target."""
+"""Identifying the server address among command-line arguments."""
 
 import shlex
 

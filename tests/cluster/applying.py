@@ -1,4 +1,4 @@
-"""`sturdis apply` as people type it, on a spec in a namespace of its own."""
+"""Helpers for running `sturdis apply` in a dedicated namespace."""
 
 import json
 import os
@@ -18,11 +18,11 @@ from tests.support.servers import wait_until
 
 REDIS = "redis:8.0.2"
 PATIENCE = "120"
-"""Seconds that a deployment which comes to serve is waited for."""
+"""How long to wait for a healthy deployment to become ready."""
 BEFORE_THE_WAIT = 300
 """Seconds that planning and the steps may take on a busy machine."""
 GIVE_UP = "15"
-"""Seconds that one which does not is waited for: long enough for the cluster to say why."""
+"""How long to wait for a broken deployment, so that the cluster can report the cause."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Applying:
         return file
 
     def read(self) -> Spec:
-        """Give the spec written last."""
+        """Load the current config file."""
         return load.load_spec(self.folder / "sturdis.yaml")
 
     def command(self, *words: str, wait: str = PATIENCE, context: str = "") -> list[str]:
@@ -57,21 +57,21 @@ class Applying:
     def run(
         self, *words: str, kubeconfig: Path | None = None, **how: Any
     ) -> subprocess.CompletedProcess[str]:
-        """Apply the spec written last, and give how that ended."""
+        """Apply the current config and return the completed process."""
         file = str(kubeconfig or self.cluster.kubeconfig)
         seconds = float(how.get("wait", PATIENCE)) + BEFORE_THE_WAIT
         env = {**os.environ, "KUBECONFIG": file}
         return sturdis(*self.command(*words, **how), env=env, timeout=seconds)
 
     def apply(self, *words: str, **how: Any) -> dict[str, Any]:
-        """Apply the spec written last, and give what it tells when it serves."""
+        """Apply the current config, assert success, and return the JSON report."""
         done = self.run("--yes", "--json", *words, **how)
         assert done.returncode == 0, done.stdout + done.stderr
         told: dict[str, Any] = json.loads(done.stdout)
         return told
 
     def refused(self, *words: str, kubeconfig: Path | None = None, **how: Any) -> dict[str, str]:
-        """Apply the spec written last, and give why that ended in an error."""
+        """Apply the current config, assert failure, and return the error."""
         done = self.run("--yes", "--json", *words, kubeconfig=kubeconfig, **how)
         assert done.returncode not in {0, 70}, done.stdout + done.stderr
         error: dict[str, str] = json.loads(done.stdout)["error"]
@@ -80,7 +80,10 @@ class Applying:
     def interrupted(
         self, word: str, *words: str, until: Callable[[], bool] = lambda: True
     ) -> tuple[int, str]:
-        """Apply, press Ctrl-C when `word` is told and `until` holds; give what came of it."""
+        """Run `apply`, and send SIGINT once it prints `word` and `until` returns True.
+
+        Return the exit code and stderr.
+        """
         command = [*STURDIS, *self.command("--yes", *words)]
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
             assert process.stderr is not None
@@ -93,7 +96,7 @@ class Applying:
         return process.returncode, told
 
     def sturdis(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run another command of ours."""
+        """Run a Sturdis command against the cluster."""
         return sturdis(*words, env={**os.environ, "KUBECONFIG": str(self.cluster.kubeconfig)})
 
     def kubectl(self, *words: str) -> str:
@@ -107,7 +110,7 @@ class Applying:
 
 
 def changed(told: dict[str, Any]) -> dict[str, str]:
-    """Give what was done to each object that is not the same."""
+    """Return the action taken for each changed object."""
     same = {"unchanged", "keep", "skip"}
     return {one["object"]: one["action"] for one in told["steps"] if one["action"] not in same}
 
@@ -123,7 +126,7 @@ def plan_rows(printed: str) -> list[str]:
 
 
 def typed(command: str, folder: Path) -> subprocess.CompletedProcess[str]:
-    """Run a command line in a shell, as someone does who copies it."""
+    """Run a command line in a shell, as if a user had pasted it."""
     found = clusters.find()
     assert isinstance(found, Cluster), found
     path = [str(Path(sys.executable).parent), str(Path(found.program).parent), os.environ["PATH"]]

@@ -29,7 +29,7 @@ PODS = ("redis-0", "redis-1", "redis-2")
 
 
 def prove_now(archived: Deployed) -> None:
-    """Let the nightly job run now."""
+    """Trigger the nightly restore test and wait for it to complete."""
     archived.kubectl("create", "job", "now", "--from=cronjob/redis-proof")
     archived.kubectl("wait", "job/now", "--for=condition=Complete", "--timeout=180s")
 
@@ -79,7 +79,7 @@ def archived(cluster, bucket, folder, more, pods):
 
 
 def call(deployed, *commands):
-    """Return the last reply of the master; one that fails over is waited for."""
+    """Run commands on the master, retrying during a failover, and return the last reply."""
     request, answers = ClusterRequest(deployed.cluster.context, None), []
 
     def is_answered():

@@ -1,4 +1,4 @@
-"""What charts install, as objects: names, labels, ports and settings as theirs, images from here.
+"""Manifests that mimic popular Helm charts, using the test cluster's images.
 
 The release is called `queue`.
 """
@@ -17,7 +17,7 @@ Manifest = dict[str, Any]
 
 
 def _named(name: str, component: str = "") -> Manifest:
-    """Give the labels that charts select by."""
+    """Return the labels that charts select by."""
     labels = {"app.kubernetes.io/name": name, "app.kubernetes.io/instance": RELEASE}
     return labels | ({"app.kubernetes.io/component": component} if component else {})
 
@@ -42,7 +42,7 @@ def _workload(kind: str, name: str, labels: Manifest, pod: Manifest, **rest: Any
 
 
 def valkey_helm() -> list[Manifest]:
-    """Give the default of valkey-helm: a Deployment without a volume and without a password.
+    """Return valkey-helm's default manifests: a Deployment with no volume or password.
 
     Its configuration is written at each start, to a file that the server can change.
     """
@@ -62,7 +62,7 @@ def valkey_helm() -> list[Manifest]:
 
 
 def bitnami(password: str, certificate: str) -> list[Manifest]:
-    """Give bitnami's Redis with a password and TLS: a master, and a replica of it.
+    """Return manifests for a Bitnami master and replica with a password and TLS.
 
     `certificate` names the Secret with the chart's certificate.
     """
@@ -102,7 +102,7 @@ index=${HOSTNAME##*-}
 address() { eval "echo \\$QUEUE_REDIS_HA_ANNOUNCE_${1}_SERVICE_HOST"; }
 mine=$(address "$index")
 """
-"""The first lines of what each container of redis-ha runs."""
+"""The shared preamble of the redis-ha container scripts."""
 
 SERVER_IN_HA = """\
 set -- --replica-announce-ip "$mine" --min-replicas-to-write 1 --min-replicas-max-lag 5
@@ -123,7 +123,7 @@ sentinel announce-ip $mine
 END
 exec redis-sentinel /data/sentinel.conf
 """
-"""It waits for all servers: one that is refused may spin for as long as it lives."""
+"""Waits for all servers, because a refused connection can make Sentinel spin forever."""
 
 FIX_IN_HA = """\
 while sleep 2; do
@@ -135,7 +135,7 @@ done
 
 
 def redis_ha() -> list[Manifest]:
-    """Give the default of redis-ha: three servers, without a volume here, and their sentinels.
+    """Return redis-ha's default three servers and sentinels, without persistent volumes.
 
     Clients ask the sentinels for the master.
     """

@@ -1,4 +1,4 @@
-"""The cluster that the tests of this folder run on, and what they do to it and take away again."""
+"""Find the test cluster, run kubectl on it, and manage temporary namespaces."""
 
 import contextlib
 import fcntl
@@ -23,9 +23,9 @@ from sturdis.access.kubernetes.kubeconfig import choose
 from tests.cluster.machine import places
 
 ASKED_FOR = "STURDIS_TEST_CLUSTER"
-"""Set to 1 by `make test-cluster`: without it no cluster of the user's own is touched."""
+"""Set to 1 by `make test-cluster` to allow tests to use the user's cluster."""
 OWN_LABEL = "sturdis-test"
-"""On every namespace that a test made: one without it is never deleted on a user's cluster."""
+"""Marks test namespaces. Unlabeled namespaces are never deleted from a user's cluster."""
 NODE_SELECTOR = "scheduler.alpha.kubernetes.io/node-selector"
 WAIT = "90s"
 TURN, GATE = (Path(tempfile.gettempdir(), f"sturdis-cluster.{name}") for name in ("turn", "gate"))
@@ -33,20 +33,20 @@ TURN, GATE = (Path(tempfile.gettempdir(), f"sturdis-cluster.{name}") for name in
 
 @dataclass(frozen=True)
 class Cluster:
-    """A cluster that answers, as kubectl reaches it."""
+    """A running cluster, accessed through kubectl."""
 
     kubeconfig: Path
     context: str
     program: str
     node_faults: bool
-    """Whether its nodes are ours to crash: the one that `make cluster` runs."""
+    """Whether tests may crash nodes, which is only true for `make cluster`."""
     pool: str = ""
-    """Nodes that namespaces of tests keep their pods on; empty: those that no test crashes."""
+    """The node pool for test pods. Defaults to the nodes that are never crashed."""
 
     def try_kubectl(
         self, *words: str, given: str | None = None, context: str = ""
     ) -> subprocess.CompletedProcess[str]:
-        """Run kubectl and give how it ended."""
+        """Run kubectl and return the completed process."""
         command = (self.program, f"--context={context or self.context}", *words)
         # The option takes one file, the variable a list of them.
         env = os.environ | {"KUBECONFIG": str(self.kubeconfig)}
@@ -57,7 +57,7 @@ class Cluster:
         )
 
     def kubectl(self, *words: str, given: str | None = None) -> str:
-        """Run kubectl and give what it printed.
+        """Run kubectl and return its output.
 
         Raises:
             AssertionError: It failed; its words are told.
@@ -67,7 +67,7 @@ class Cluster:
         return done.stdout
 
     def get(self, *words: str) -> Any:
-        """Give an object, or a list of them, as it is on the API server."""
+        """Return an object, or a list of them, as it is on the API server."""
         return json.loads(self.kubectl("get", *words, "--output=json"))
 
     def apply(self, *objects: dict[str, Any], namespace: str = "default") -> None:
@@ -76,20 +76,20 @@ class Cluster:
         self.kubectl("apply", "-n", namespace, "-f", "-", given=json.dumps(listed))
 
     def wait_ready(self, namespace: str, *pods: str, timeout: str = WAIT) -> None:
-        """Return when the pods are there and ready."""
+        """Wait until the pods exist and are ready."""
         names = [f"pod/{pod}" for pod in pods]
         self.kubectl("wait", "-n", namespace, *names, "--for=create", f"--timeout={timeout}")
         ready = "--for=condition=Ready"
         self.kubectl("wait", "-n", namespace, *names, ready, f"--timeout={timeout}")
 
     def wait_routed(self, namespace: str, pod: str, host: str) -> None:
-        """Return when the Service `host` leads to a server, a moment after that is ready."""
+        """Wait until the Service `host` routes traffic to a server."""
         asked = f"until redis-cli -h {host} ping; do sleep 0.1; done"
         self.kubectl("exec", "-n", namespace, pod, "--", "timeout", "60", "sh", "-c", asked)
 
     @contextlib.contextmanager
     def namespace(self, name: str, *, create: bool = True) -> Iterator[str]:
-        """Have a namespace for one test: not there before, and taken away behind it.
+        """Provide a fresh namespace and delete it on exit.
 
         Raises:
             AssertionError: On a user's cluster there is one of this name that no test made.
@@ -106,7 +106,7 @@ class Cluster:
             self._remove(name)
 
     def api(self) -> Client:
-        """Give a client in this process, for what is asked often: kubectl takes 70 ms to start."""
+        """Return an API client, which avoids kubectl's 70 ms startup time."""
         return Client(choose(self.context))
 
     def _wait_until_free(self, name: str) -> None:
@@ -122,14 +122,14 @@ class Cluster:
         self.kubectl("wait", f"namespace/{name}", "--for=delete", "--timeout=120s")
 
     def _remove(self, name: str) -> None:
-        """Delete a namespace and its volumes; that it is gone is awaited by who needs its name."""
+        """Delete a namespace and its volumes without waiting for completion."""
         policy = {"spec": {"persistentVolumeReclaimPolicy": "Delete"}}
         with self.api() as api:
             for volume in (one.to_dict() for one in api.list(PersistentVolume)):
                 if volume["spec"].get("claimRef", {}).get("namespace") == name:
                     with _unless_gone():
                         api.patch(PersistentVolume, volume["metadata"]["name"], policy)
-            # Or its controller would try again and again to replace the pods that go.
+            # Otherwise the controller keeps trying to recreate the deleted pods.
             api.deletecollection(StatefulSet, namespace=name)
             with _unless_gone():
                 api.delete(Namespace, name)
@@ -146,9 +146,9 @@ def _unless_gone() -> Iterator[None]:
 
 @contextlib.contextmanager
 def turn(*, alone: bool) -> Iterator[None]:
-    """Wait for a test's turn: beside others, or alone if it changes what the whole cluster has."""
+    """Hold a shared lock, or an exclusive lock for tests that change the whole cluster."""
     with TURN.open("w") as held, GATE.open("w") as gate:
-        fcntl.flock(gate, fcntl.LOCK_EX)  # others wait behind the one that waits to be alone
+        fcntl.flock(gate, fcntl.LOCK_EX)  # keeps shared locks from starving an exclusive one
         fcntl.flock(held, fcntl.LOCK_EX if alone else fcntl.LOCK_SH)
         fcntl.flock(gate, fcntl.LOCK_UN)
         yield
@@ -156,7 +156,7 @@ def turn(*, alone: bool) -> Iterator[None]:
 
 @functools.cache
 def find() -> Cluster | str:
-    """Give the cluster that the tests run on, or say why there is none."""
+    """Return the test cluster, or the reason why it is unavailable."""
     named = os.environ.get("KUBECONFIG", "")
     if named and Path(named) != places.KUBECONFIG:
         return _of_the_user(Path(named))
@@ -193,13 +193,13 @@ def _answering(cluster: Cluster) -> Cluster | str:
 
 
 def missing() -> str:
-    """Say why there is no cluster; empty: there is one."""
+    """Return why no cluster is available, or an empty string if there is one."""
     found = find()
     return found if isinstance(found, str) else ""
 
 
 class Shell:
-    """Runs a command as a person does, with kubectl on PATH and the cluster at hand."""
+    """Runs shell commands with kubectl configured for the test cluster."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster

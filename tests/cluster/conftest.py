@@ -1,4 +1,4 @@
-"""The running cluster, its nodes, and namespaces that go away again: docs/cluster-tier.md."""
+"""Fixtures for the cluster, nodes and temporary namespaces; see docs/cluster-tier.md."""
 
 import os
 import uuid
@@ -19,7 +19,7 @@ TEST_SECONDS = 600
 
 
 def pytest_sessionstart() -> None:
-    # Who asks for these tests alone is not told that all is well where none ran.
+    # If cluster tests were requested explicitly, fail instead of skipping them all.
     if os.environ.get(clusters.ASKED_FOR) == "1" and (reason := clusters.missing()):
         pytest.exit(f"no cluster to test on: {reason}", returncode=2)
 
@@ -49,30 +49,30 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def cluster(common_home: None) -> Cluster:
-    """Give the cluster: our own, or the one that KUBECONFIG names."""
+    """Return the cluster: our own, or the one that KUBECONFIG names."""
     found = clusters.find()
     assert isinstance(found, Cluster), found
-    # For the commands that tests run; both homes of the tests hand it on.
+    # Subprocesses need this, and both home fixtures preserve it.
     os.environ["KUBECONFIG"] = str(found.kubeconfig)
     return found
 
 
 @pytest.fixture
 def tell(tell: Callable[[Iterable[str]], None]) -> Callable[[str], None]:
-    """Return a function that keeps a figure for the closing summary."""
+    """Return a function that adds a line to the test summary."""
     return lambda line: tell([line])
 
 
 @pytest.fixture
 def namespace(cluster: Cluster) -> Iterator[str]:
-    """Give a namespace of the test's own, of any name."""
+    """Yield a temporary namespace with a random name."""
     with cluster.namespace(f"sturdis-{uuid.uuid4().hex[:8]}") as name:
         yield name
 
 
 @pytest.fixture
 def machine(cluster: Cluster) -> Iterator[Machine]:
-    """Give the nodes to crash and to cut off; all are back when the test ends."""
+    """Yield a node fault injector, and restore the nodes after the test."""
     if not cluster.node_faults:
         pytest.skip(f"{cluster.context} does not run on this machine")
     machine = Machine()
@@ -83,7 +83,7 @@ def machine(cluster: Cluster) -> Iterator[Machine]:
 
 @pytest.fixture(scope="module")
 def bucket(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    """Give an S3 server that pods reach."""
+    """Yield an S3 server that pods reach."""
     if not cluster.node_faults:
         pytest.skip(f"pods of {cluster.context} cannot reach this machine")
     with buckets.s3_server(tmp_path_factory.mktemp("s3"), GATEWAY) as server:

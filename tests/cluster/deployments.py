@@ -1,4 +1,4 @@
-"""A deployment of a spec in a namespace of its own, and what `verify` says of it."""
+"""Helpers for deploying a config to a temporary namespace and running `verify`."""
 
 import contextlib
 import json
@@ -32,7 +32,7 @@ alternating lines."""
 
 @dataclass(frozen=True)
 class Deployed:
-    """A deployment that runs."""
+    """A running test deployment."""
 
     cluster: Cluster
     namespace: str
@@ -50,7 +50,7 @@ class Deployed:
         return self.cluster.get("-n", self.namespace, *words)
 
     def apply(self) -> None:
-        """Bring every object to the spec, whoever changed it."""
+        """Apply all manifests, overwriting any conflicting changes."""
         listed = {
             "apiVersion": "v1",
             "kind": "List",
@@ -63,7 +63,7 @@ class Deployed:
         )  # fmt: skip
 
     def with_spec(self, **changes: str) -> Path:
-        """Write another spec beside: the same with some lines changed."""
+        """Write a copy of the config file with the given keys changed."""
         text = self.file.read_text()
         for key, value in changes.items():
             text = re.sub(rf"(?m)^{key}: .*$", f"{key}: {value}", text)
@@ -74,7 +74,7 @@ class Deployed:
     def sturdis(
         self, verb: str, *words: str, context: str = "", spec: Path | None = None, **options: Any
     ) -> subprocess.CompletedProcess[str]:
-        """Run a verb on it to its end."""
+        """Run a Sturdis subcommand against the deployment."""
         where = ("--context", context or self.cluster.context, "--spec", str(spec or self.file))
         return sturdis(verb, *where, *words, timeout=300, **options)
 
@@ -111,7 +111,7 @@ class Deployed:
         assert not_passed == expected, not_passed
 
     def verify(self, *words: str, **how: Any) -> "Verified":
-        """Look at it."""
+        """Run `verify` on the deployment and return its result."""
         answer = self.sturdis("verify", "--json", *words, **how)
         assert answer.returncode in {0, 1, 3}, answer.stdout + answer.stderr
         checks = {one["id"]: one for one in json.loads(answer.stdout)["checks"]}
@@ -120,7 +120,7 @@ class Deployed:
 
 @dataclass(frozen=True)
 class Verified:
-    """What `verify` found."""
+    """The result of a `verify` run."""
 
     status: int
     checks: dict[str, dict[str, str]]
@@ -128,7 +128,7 @@ class Verified:
 
     @property
     def not_passed(self) -> dict[str, str]:
-        """What did not pass, except known vulnerabilities, and that no Prometheus runs here."""
+        """The checks that did not pass, ignoring known vulnerabilities and missing Prometheus."""
         return {
             check: one["verdict"]
             for check, one in self.checks.items()
@@ -148,7 +148,7 @@ class Verified:
 def deployed(
     cluster: Cluster, folder: Path, *, lines: str = "", password: bool = False, ready: bool = True
 ) -> Iterator[Deployed]:
-    """Deploy a small spec, with more lines to it, and take it away again."""
+    """Deploy a minimal config plus `lines`, and remove the deployment on exit."""
     name = f"sturdis-{secrets.token_hex(4)}"
     with cluster.namespace(name):
         found = _written(cluster, name, folder, lines, password=password)
@@ -183,7 +183,7 @@ def _make_secret(cluster: Cluster, namespace: str, folder: Path) -> tuple[str, .
 
 
 def grant(cluster: Cluster, namespace: str, user: str, rights: dict[str, list[str]]) -> None:
-    """Let a user do something in a namespace: resource to verbs."""
+    """Grant a user permissions in a namespace, given as verbs per resource."""
     rules = [
         {"apiGroups": ["", "apps"], "resources": [resource], "verbs": verbs}
         for resource, verbs in rights.items()

@@ -1,4 +1,4 @@
-"""What `sturdis doctor` says of a deployment."""
+"""Helpers for running `sturdis doctor` on a cluster deployment."""
 
 import json
 import shutil
@@ -14,36 +14,36 @@ from tests.cluster.machine import processes
 from tests.cluster.machine.places import NODES, STEADY, VOLUMES
 
 SLOW_DISK = {"persistence.fsync", "disk.slow"}
-"""What the disk of a busy machine may add to anything."""
+"""Findings that can appear in any test on a busy machine."""
 
 
 OF_OTHERS = {"node.returned"}
-"""Findings about the cluster that tests of nodes cause beside the others."""
+"""Findings caused by node tests that run concurrently."""
 
 
 @dataclass(frozen=True)
 class Diagnosed:
-    """What was found."""
+    """The result of a `doctor` run."""
 
     status: int
     findings: tuple[dict[str, str], ...]
     unseen: tuple[str, ...]
     told: str
-    """All that was printed."""
+    """The combined stdout and stderr."""
 
     @property
     def ids(self) -> set[str]:
         return {one["id"] for one in self.findings} - SLOW_DISK - OF_OTHERS
 
     def find(self, name: str) -> dict[str, str]:
-        """Give a finding that must be there."""
+        """Return the finding with the given ID, asserting that it exists."""
         found = [one for one in self.findings if one["id"] == name]
         assert found, f"no {name} in {self.told}"
         return found[0]
 
 
 def doctor(deployed: Deployed, *words: str, **how: Any) -> Diagnosed:
-    """Ask what is wrong."""
+    """Run `doctor` on the deployment and return its findings."""
     answer = deployed.sturdis("doctor", "--json", *words, **how)
     assert answer.returncode in {0, 1, 3}, answer.stdout + answer.stderr
     told = json.loads(answer.stdout)
@@ -62,13 +62,13 @@ def redis(deployed: Deployed, *words: str) -> str:
 
 
 def restarted(deployed: Deployed, times: int) -> None:
-    """Return when the server's container was started again so often."""
+    """Wait until the Redis container has restarted the given number of times."""
     count = "{.status.containerStatuses[?(@.name=='redis')].restartCount}"
     deployed.kubectl("wait", f"pod/{POD}", f"--for=jsonpath={count}={times}", "--timeout=120s")
 
 
 def scale(deployed: Deployed, replicas: int) -> None:
-    """Scale the set, and return when its pod is gone or ready."""
+    """Scale the StatefulSet and wait until its pod is deleted or ready."""
     deployed.kubectl("scale", "statefulset", "redis", f"--replicas={replicas}")
     if replicas:
         deployed.cluster.wait_ready(deployed.namespace, POD)
@@ -77,13 +77,13 @@ def scale(deployed: Deployed, replicas: int) -> None:
 
 
 def volume(deployed: Deployed) -> Path:
-    """Give the folder that is the pod's volume, on our own cluster."""
+    """Return the host path of the pod's volume on the local cluster."""
     name = deployed.get("pvc", f"data-{POD}")["spec"]["volumeName"]
     return VOLUMES / str(name)
 
 
 def server(deployed: Deployed) -> int:
-    """Give the server's process, on our own cluster."""
+    """Return the PID of the Redis server on the local cluster."""
     uid = deployed.get("pod", POD)["metadata"]["uid"]
     (pid,) = [pid for pid in _servers() if uid in Path(f"/proc/{pid}/cgroup").read_text()]
     return pid
@@ -91,14 +91,14 @@ def server(deployed: Deployed) -> int:
 
 def _servers() -> Iterator[int]:
     for folder in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has exited
             if (folder / "comm").read_text().strip() == "redis-server":
                 yield int(folder.name)
 
 
 @contextmanager
 def small_disk(folder: Path, size: str) -> Iterator[None]:
-    """Have a file system of that size at a folder, on every node that no test crashes."""
+    """Mount a tmpfs of the given size on every stable node."""
     steady = (node.name for node in NODES if node.pool == STEADY)
     entered = [("nsenter", "--mount", "--target", str(kubelet(name))) for name in steady]
     try:
@@ -114,13 +114,13 @@ def small_disk(folder: Path, size: str) -> Iterator[None]:
 
 
 def kubelet(node: str) -> int:
-    """Give the kubelet's process of a node of our own cluster."""
+    """Return the PID of a local node's kubelet."""
     (pid,) = [pid for pid in processes.members(node) if _name(pid) == "kubelet"]
     return pid
 
 
 def _name(pid: int) -> str:
-    """Give the name of a process; empty: it has ended meanwhile."""
+    """Return the name of a process, or an empty string if it has exited."""
     with suppress(OSError):
         return Path(f"/proc/{pid}/comm").read_text().strip()
     return ""

@@ -1,4 +1,4 @@
-"""A GitOps repository as a team has one, and the Application by which Argo CD deploys it."""
+"""Helpers for deploying from a GitOps repository with Argo CD."""
 
 import contextlib
 import json
@@ -15,7 +15,7 @@ from tests.cluster.machine import argocd
 from tests.support.running import sturdis
 
 WATCH_SECONDS = 240
-"""Longest that a change of an Application is waited for, with what it deploys coming to serve."""
+"""How long to wait for an Application to sync and become healthy."""
 SPEC = "sturdis.yaml"
 COMMITTER = ("-c", "user.name=Team", "-c", "user.email=team@example.org")
 
@@ -24,7 +24,7 @@ Status = dict[str, Any]
 
 @dataclass(frozen=True)
 class Repository:
-    """The work tree of a team, whose origin Argo CD reads."""
+    """A Git working tree whose origin is watched by Argo CD."""
 
     folder: Path
 
@@ -39,7 +39,7 @@ class Repository:
         return done.stdout.strip()
 
     def commit(self, text: str, *words: str) -> str:
-        """Render a spec, commit and push what that gives, and give the commit."""
+        """Render a config, commit and push the result, and return the commit hash."""
         self.spec.write_text(text)
         rendered = sturdis("render", "--spec", SPEC, *words, cwd=self.folder)
         assert rendered.returncode == 0, rendered.stderr
@@ -50,7 +50,7 @@ class Repository:
 
 
 def repository(folder: Path) -> Repository:
-    """Make an empty one."""
+    """Create an empty repository with a bare origin."""
     origin, work = folder / "origin.git", folder / "work"
     work.mkdir()
     made = Repository(work)
@@ -71,13 +71,13 @@ class Application:
         return self.cluster.kubectl("-n", argocd.NAMESPACE, *words)
 
     def refresh(self) -> None:
-        """Have it compared now, as a webhook of the repository would."""
+        """Trigger a refresh, as a repository webhook would."""
         self.kubectl(
             "annotate", "application", self.name, "argocd.argoproj.io/refresh=normal", "--overwrite"
         )
 
     def statuses(self) -> Iterator[Status]:
-        """Give its status now and at every change, until there was none for long.
+        """Yield the current status and each update until the watch times out.
 
         Raises:
             AssertionError: The watch ended; the last status is told.
@@ -91,11 +91,11 @@ class Application:
         raise AssertionError(f"not within {WATCH_SECONDS} s; {self.name} is {told}")
 
     def until(self, holds: Callable[[Status], bool]) -> Status:
-        """Give the first status for which that holds."""
+        """Wait for a status that matches the predicate, and return it."""
         return next(status for status in self.statuses() if status and holds(status))
 
     def settled(self, commit: str) -> Status:
-        """Give its status once that commit is deployed, and all of it is well."""
+        """Wait until the commit is synced and healthy, and return the status."""
         self.refresh()
         return self.until(lambda status: is_settled(status, commit))
 
@@ -117,17 +117,17 @@ class Application:
 
 
 def is_settled(status: Status, commit: str) -> bool:
-    """Whether that commit is deployed, and all of it is well."""
+    """Return whether the commit is synced and healthy."""
     return (
         state(status) == ("Synced", "Healthy")
         and status["sync"].get("revision") == commit
-        # What was there as it is in Git needs no operation.
+        # There is no sync operation if the cluster already matches Git.
         and status.get("operationState", {}).get("phase", "Succeeded") == "Succeeded"
     )
 
 
 def compared(statuses: Iterator[Status], times: int) -> list[Status]:
-    """Give the statuses until it was compared with Git so many times more."""
+    """Collect statuses until the given number of further reconciliations have run."""
     seen: list[Status] = []
     for status in statuses:
         seen.append(status)
@@ -137,20 +137,20 @@ def compared(statuses: Iterator[Status], times: int) -> list[Status]:
 
 
 def last_synced(status: Status) -> str:
-    """Give the commit that was deployed last, to the end; empty: none was."""
+    """Return the commit of the last sync, or an empty string unless it succeeded."""
     operation = status.get("operationState", {})
     is_over = operation.get("phase") == "Succeeded"
     return str(operation.get("syncResult", {}).get("revision", "")) if is_over else ""
 
 
 def state(status: Status) -> tuple[str, str]:
-    """Give whether it is as in Git, and whether it is well."""
+    """Return the sync status and the health status."""
     return status.get("sync", {}).get("status", ""), status.get("health", {}).get("status", "")
 
 
 @contextlib.contextmanager
 def applied(cluster: Cluster, repository: Repository, name: str) -> Iterator[Application]:
-    """Apply the Application of a rendered tree; it goes again, and leaves what it deployed."""
+    """Apply the rendered Application. On exit, delete it but keep its resources."""
     file = repository.folder / f"apps/infrastructure/{name}.yaml"
     cluster.kubectl("apply", "--filename", str(file))
     try:
@@ -164,7 +164,7 @@ def applied(cluster: Cluster, repository: Repository, name: str) -> Iterator[App
 
 @dataclass(frozen=True)
 class Kept:
-    """A deployment that Argo CD keeps as it is in Git."""
+    """A deployment managed by Argo CD."""
 
     environment: str
     """`base`: the spec has no environments, and the Application deploys the base."""
@@ -183,11 +183,11 @@ class Kept:
 
     @property
     def chosen(self) -> tuple[str, ...]:
-        """Words of the command line for the environment."""
+        """The command-line arguments that select the environment."""
         return () if self.environment == "base" else ("--env", self.environment)
 
     def text(self, more: str = "") -> str:
-        """Give the spec, with more lines to it."""
+        """Return the config text with extra lines appended."""
         base_alone = "environments: {}\n" if self.environment == "base" else ""
         memory = "" if "memory:" in more else "memory: {limit: 128Mi}\n"
         return (
@@ -196,7 +196,7 @@ class Kept:
         )
 
     def change(self, more: str = "") -> dict[str, Any]:
-        """Commit that spec, and give the Application's status once it is deployed and well."""
+        """Commit a config change and return the status once it is synced and healthy."""
         commit = self.repository.commit(self.text(more), *self.chosen)
         return self.application.settled(commit)
 
@@ -215,7 +215,7 @@ class Kept:
         return cluster.try_kubectl("-n", self.namespace, *ping).stdout == "PONG\n"
 
     def write(self, key: str) -> None:
-        """Have a key on the disk."""
+        """Set a key and wait for it to be written to disk."""
         self.kubectl("exec", self.pod, "-c", "redis", "--", *pods.durable_set(key, "value"))
 
 
@@ -223,7 +223,7 @@ class Kept:
 def kept(
     cluster: Cluster, folder: Path, environment: str, name: str = "redis", more: str = ""
 ) -> Iterator[Kept]:
-    """Have a deployment of one environment, by nothing but a commit and its Application."""
+    """Deploy an environment by committing its manifests and applying its Application."""
     namespace = f"sturdis-argocd-{name}"
     below = folder / name
     below.mkdir()

@@ -1,4 +1,4 @@
-"""`sturdis grow` as people type it, on a deployment in a namespace of its own, under a writer."""
+"""Helpers for running `sturdis grow` while a client writes to the deployment."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from tests.cluster.applying import Applying
 from tests.support.running import sturdis
 
 WRITING = "while n=$(redis-cli -h redis incr written); do echo $n; sleep 0.05; done"
-"""One acknowledged write after the other, by a client in another pod; ends at the first error."""
+"""Increments a counter from another pod until the first error."""
 
 
 @dataclass(frozen=True)
@@ -20,7 +20,7 @@ class Growing(Applying):
     """A deployment whose volume grows."""
 
     def sized(self, size: str, **keys: Any) -> None:
-        """Write the spec anew, with this size."""
+        """Rewrite the config with the given storage size."""
         storage_class = keys.pop("storage_class", pods.STORAGE_CLASS)
         self.spec(storage={"size": size, "class": storage_class}, **keys)
 
@@ -30,14 +30,14 @@ class Growing(Applying):
         return sturdis("grow", *spec, *where, *words)
 
     def grow(self, *words: str, **how: str) -> dict[str, Any]:
-        """Grow, and give what it tells."""
+        """Run `grow`, assert success, and return the JSON report."""
         done = self.try_grow("--yes", "--json", *words, **how)
         assert done.returncode == 0, done.stdout + done.stderr
         told: dict[str, Any] = json.loads(done.stdout)
         return told
 
     def not_grown(self, *words: str, **how: str) -> dict[str, str]:
-        """Grow, and give why that ended in an error."""
+        """Run `grow`, assert failure, and return the error."""
         done = self.try_grow("--yes", "--json", *words, **how)
         assert done.returncode == 18, done.stdout + done.stderr
         error: dict[str, str] = json.loads(done.stdout)["error"]
@@ -55,7 +55,7 @@ class Growing(Applying):
         ).strip()
 
     def sizes(self) -> tuple[str, str, str]:
-        """Give what the claim asks for, what it has, and what the set's template says."""
+        """Return the PVC's requested size, its capacity, and the size in the claim template."""
         claim = self.get("pvc", "data-redis-0")
         template = self.stateful_set()["spec"]["volumeClaimTemplates"][0]
         return (
@@ -65,12 +65,12 @@ class Growing(Applying):
         )
 
     def settle(self) -> None:
-        """Return when the set's controller has seen the set and has nothing left to do."""
+        """Wait for the StatefulSet rollout to finish."""
         self.kubectl("rollout", "status", "statefulset/redis", "--timeout=60s")
 
     @contextlib.contextmanager
     def written_to(self) -> Iterator["Writer"]:
-        """Have a client in another pod write to it, one acknowledged write after the other."""
+        """Run a client in another pod that writes continuously."""
         self.cluster.apply(pods.client(), namespace=self.namespace)
         self.cluster.wait_ready(self.namespace, "client")
         command = [
@@ -87,14 +87,14 @@ class Growing(Applying):
 
 @dataclass
 class Writer:
-    """A client that writes."""
+    """A client process that increments a counter."""
 
     process: subprocess.Popen[str]
     last: int = 0
     """The last number that was acknowledged."""
 
     def writes(self, times: int) -> None:
-        """Return when so many more writes were acknowledged, each one more than the last."""
+        """Wait for more writes, asserting that each increments the counter by one."""
         assert self.process.stdout is not None
         for _write in range(times):
             line = self.process.stdout.readline()

@@ -25,7 +25,7 @@ def node_of(deployed: Deployed) -> str:
 
 
 def lost(cluster: Cluster, node: str) -> None:
-    """Return when the API server knows that a node does not report."""
+    """Wait until the API server marks the node as unreachable."""
     cluster.kubectl("wait", f"node/{node}", UNKNOWN, "--timeout=90s")
 
 
@@ -46,13 +46,13 @@ def on_nodes_to_crash(cluster: Cluster) -> Cluster:
 
 
 class Machine:
-    """Node faults. Each takes a node's name and returns when it has happened."""
+    """Injects faults into nodes by name, blocking until each takes effect."""
 
     def __init__(self) -> None:
         self.disturbed: list[Node] = []
 
     def watch(self, name: str) -> None:
-        """Let others disturb the node; it is brought back all the same."""
+        """Register a node for recovery when other code injects the fault."""
         self._disturb(name)
 
     def crash(self, name: str) -> None:
@@ -60,15 +60,15 @@ class Machine:
         machines.fail(self._disturb(name))
 
     def cut(self, name: str) -> None:
-        """Take the network away; what runs on the node runs on."""
+        """Disconnect the node, leaving its processes running."""
         machines.cut(self._disturb(name))
 
     def power_on(self, name: str) -> None:
-        """Power on, or network back; its taint of a node that is off stays."""
+        """Restart or reconnect the node, keeping its out-of-service taint."""
         machines.power_on(self._disturb(name))
 
     def bring_back(self, name: str) -> None:
-        """Power on, or network back; returns when the node is ready."""
+        """Restart or reconnect the node, and wait until it is ready."""
         node = self._disturb(name)
         machines.bring_back(node)
         self.disturbed = [one for one in self.disturbed if one != node]

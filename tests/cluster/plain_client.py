@@ -49,7 +49,7 @@ class PlainClient:
     cluster: Cluster
     namespace: str
     name: str = POD
-    """Of its pod. Several clients each have a queue of their own."""
+    """The pod name. Each client uses its own queue."""
 
     @property
     def queue(self) -> str:

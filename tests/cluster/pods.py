@@ -1,4 +1,4 @@
-"""Pods for the tests of the cluster tier, as small as PodSecurity `restricted` lets them be."""
+"""Minimal test manifests that satisfy the `restricted` Pod Security Standard."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ STORAGE_CLASS = "longhorn-replicated"
 
 
 def container(name: str, image: str, *command: str, **rest: Any) -> dict[str, Any]:
-    """Give a container that may do nothing out of the way."""
+    """Return an unprivileged container with a read-only root file system."""
     security = {
         "allowPrivilegeEscalation": False,
         "capabilities": {"drop": ["ALL"]},
@@ -18,7 +18,7 @@ def container(name: str, image: str, *command: str, **rest: Any) -> dict[str, An
 
 
 def pod(name: str, *containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
-    """Give a pod of user 999 that runs the containers."""
+    """Return a pod of user 999 that runs the containers."""
     return {
         "apiVersion": "v1",
         "kind": "Pod",
@@ -28,7 +28,7 @@ def pod(name: str, *containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
 
 
 def spec(*containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
-    """Give what is in a pod, for a set of them."""
+    """Return a pod spec for use in a pod or a template."""
     user = {
         "runAsNonRoot": True,
         "runAsUser": 999,
@@ -46,7 +46,7 @@ def spec(*containers: dict[str, Any], **rest: Any) -> dict[str, Any]:
 
 
 def fair_share() -> dict[str, Any]:
-    """Give a default request: on a busy node, a pod without one gets next to no processor."""
+    """Return a LimitRange with a default CPU request, so that pods are not starved."""
     return {
         "apiVersion": "v1",
         "kind": "LimitRange",
@@ -56,12 +56,12 @@ def fair_share() -> dict[str, Any]:
 
 
 def client(name: str = "client") -> dict[str, Any]:
-    """Give a pod that waits for commands: a shell, redis-cli, curl, nslookup."""
+    """Return a pod that waits for commands: a shell, redis-cli, curl, nslookup."""
     return pod(name, container("client", CLIENT, "sleep", "infinity"))
 
 
 def claim(name: str, size: str) -> dict[str, Any]:
-    """Give a claim of the class that the default deployment names."""
+    """Return a PVC that uses the default deployment's storage class."""
     return {
         "apiVersion": "v1",
         "kind": "PersistentVolumeClaim",
@@ -75,7 +75,7 @@ def claim(name: str, size: str) -> dict[str, Any]:
 
 
 def service(name: str, port: int) -> dict[str, Any]:
-    """Give a service in front of the pods that are labelled with its name."""
+    """Return a service in front of the pods that are labelled with its name."""
     return {
         "apiVersion": "v1",
         "kind": "Service",
@@ -85,7 +85,7 @@ def service(name: str, port: int) -> dict[str, Any]:
 
 
 def stateful_redis(name: str, image: str, size: str) -> dict[str, Any]:
-    """Give a set of one Redis with its data on a claim: the bare thing, without Sturdis."""
+    """Return a plain single-replica Redis StatefulSet with a persistent volume."""
     words = ("redis-server", "--dir", "/data", "--appendonly", "yes", "--protected-mode", "no")
     ready = {"exec": {"command": ["redis-cli", "ping"]}, "periodSeconds": 1}
     mounts = [{"name": "data", "mountPath": "/data"}]

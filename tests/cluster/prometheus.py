@@ -1,4 +1,4 @@
-"""Prometheus on what its operator makes of a namespace: Debian's server, beside the cluster."""
+"""Run Prometheus outside the cluster, with the config that its operator generates."""
 
 import base64
 import contextlib
@@ -22,39 +22,39 @@ from tests.cluster.machine.places import SERVER
 
 NAME = "main"
 VERSION = "v2.53.3"
-"""Of the server that runs: the operator writes a configuration of that version."""
+"""The Prometheus version for which the operator generates configuration."""
 RULES = "/etc/prometheus/rules/"
-"""Where a pod of the operator's has the rule files."""
+"""The rules directory in an operator-managed pod."""
 VARIABLES = {"POD_NAME": f"prometheus-{NAME}-0", "SHARD": "0"}
-"""What a pod of the operator's writes into the configuration at its start."""
+"""Variables that an operator-managed pod substitutes into its config at startup."""
 
 
 @dataclass(frozen=True)
 class Prometheus:
-    """A server that runs."""
+    """A running Prometheus server."""
 
     url: str
     folder: Path
 
     def ask(self, path: str, **parameters: str) -> Any:
-        """Ask its API, and give the data of the answer."""
+        """Call the HTTP API and return the response's data."""
         query = urllib.parse.urlencode(parameters)
         with urllib.request.urlopen(f"{self.url}/api/v1/{path}?{query}", timeout=30) as answer:
             return json.load(answer)["data"]
 
     def query(self, expression: str) -> list[dict[str, Any]]:
-        """Give what an expression is now."""
+        """Evaluate an instant query."""
         found: list[dict[str, Any]] = self.ask("query", query=expression)["result"]
         return found
 
     def alerts(self) -> dict[str, str]:
-        """Give the state of each alert that is pending or fires."""
+        """Return the state of each alert that is pending or fires."""
         return {one["labels"]["alertname"]: one["state"] for one in self.ask("alerts")["alerts"]}
 
 
 @contextlib.contextmanager
 def running(cluster: Cluster, namespace: str, folder: Path, waits: str) -> Iterator[Prometheus]:
-    """Have a Prometheus that watches one namespace, and the kubelets.
+    """Run a Prometheus server that monitors one namespace and the kubelets.
 
     Args:
         cluster: Where.
@@ -73,13 +73,13 @@ def running(cluster: Cluster, namespace: str, folder: Path, waits: str) -> Itera
 
 
 def configuration(cluster: Cluster, namespace: str) -> str:
-    """Give the configuration that the operator made."""
+    """Return the configuration that the operator made."""
     secret = cluster.get("secret", "-n", namespace, f"prometheus-{NAME}")
     return gzip.decompress(base64.b64decode(secret["data"]["prometheus.yaml.gz"])).decode()
 
 
 def rules(cluster: Cluster, namespace: str) -> dict[str, str]:
-    """Give the rule files that the operator made: name to text."""
+    """Return the rule files that the operator made: name to text."""
     made: dict[str, str] = cluster.get(
         "configmap", "-n", namespace, f"prometheus-{NAME}-rulefiles-0"
     )["data"]
@@ -88,7 +88,7 @@ def rules(cluster: Cluster, namespace: str) -> dict[str, str]:
 
 @contextlib.contextmanager
 def _reader(cluster: Cluster, namespace: str, token: Path) -> Iterator[Path]:
-    """Have an account that may look where Prometheus finds its targets, and its token in a file."""
+    """Create a service account for target discovery, and yield its token file."""
     kubelets = monitoring.KUBELETS[0]
     cluster.kubectl("create", "serviceaccount", "-n", namespace, "prometheus")
     for where in (namespace, kubelets):
@@ -129,7 +129,7 @@ def _resource(namespace: str, token: Path) -> dict[str, Any]:
 
 
 def _kubelets() -> dict[str, Any]:
-    """Give the monitor of the kubelets, in the form of Prometheus' own stack."""
+    """Return a kubelet ServiceMonitor like the one in the Prometheus stack."""
     where, name = monitoring.KUBELETS
     return {
         "apiVersion": "monitoring.coreos.com/v1",

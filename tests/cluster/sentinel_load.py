@@ -26,7 +26,7 @@ RATE = 20.0
 
 @dataclass(frozen=True)
 class Replicated:
-    """A deployment with sentinels, and the log of the load on it."""
+    """A Sentinel deployment and the log of its workload."""
 
     deployed: Deployed
     log: Path
@@ -36,7 +36,7 @@ class Replicated:
         self.deployed.kubectl("delete", "pod", *pods, "--wait=false")
 
     def lose_volume(self, pod: str) -> None:
-        """Have the pod's next start find an empty volume."""
+        """Delete the pod's PVC, so that it restarts with an empty volume."""
         self.deployed.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
 
     def restart(self) -> None:
@@ -44,7 +44,7 @@ class Replicated:
         self.deployed.kubectl("rollout", "status", "statefulset/redis", "--timeout=300s")
 
     def master(self) -> str:
-        """Give the master's pod, as all commands find it."""
+        """Return the master's pod, as all commands find it."""
         request = ClusterRequest(self.deployed.cluster.context)
         with (
             connect(request, self.deployed.spec) as (cluster, spec),
@@ -53,7 +53,7 @@ class Replicated:
             return next(name for name in PODS if f"pod/{name} " in f"{server}")
 
     def spinning(self) -> list[str]:
-        """Give the pods whose sentinel has not waited for anything within a second."""
+        """Return the pods whose sentinel is stuck in a busy loop."""
         script = "cat /proc/1/status; sleep 1; cat /proc/1/status"
         where = ("-n", self.deployed.namespace, "exec")
         told = {
@@ -64,17 +64,17 @@ class Replicated:
         }
         return [
             pod
-            for pod, text in told.items()  # less is told where its probe restarts it just now
+            for pod, text in told.items()  # output is incomplete during a restart by the probe
             if len({line for line in text.splitlines() if line.startswith("voluntary")}) < 2
         ]
 
     def wait_served(self) -> None:
-        """Return when all pods have been ready for long enough to fail."""
+        """Wait until all three replicas are available."""
         where = ("statefulset/redis", "--for=jsonpath={.status.availableReplicas}=3")
         self.deployed.kubectl("wait", *where, "--timeout=300s")
 
     def fails(self, what: str, happen: Callable[[], object]) -> None:
-        """Do something to it, and return when jobs are acknowledged and done again."""
+        """Inject a fault and wait until jobs are added and processed again."""
         began = time.monotonic()
         happen()
         for kind in (Acknowledged, Done):
@@ -89,9 +89,9 @@ def under_load(
     tell: Callable[[str], None],
     at_rest: Callable[[], object] = lambda: None,
 ) -> Iterator[Replicated]:
-    """Load a deployment by the connection that is printed; at the end each job is accounted for.
+    """Run a workload with the printed connection settings, and assert that no job is lost.
 
-    `at_rest` is done before that, when all jobs are done and nothing is written.
+    `at_rest` is called after the queue has drained and before the final check.
     """
     request, log = ClusterRequest(deployed.cluster.context), folder / "log"
     login = find_login(request, deployed.spec)

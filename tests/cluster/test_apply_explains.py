@@ -1,4 +1,4 @@
-"""What `apply` says of a deployment that does not come to serve."""
+"""How `apply` explains a deployment that never becomes ready."""
 
 import re
 import uuid

@@ -1,4 +1,4 @@
-"""`apply` and the namespace: not there yet, not to be seen, not to be changed."""
+"""`apply` with a namespace that is missing, unreadable or read-only."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""`apply` with what ordinary clusters ask for: an API server takes it, and a second run agrees."""
+"""`apply` with pod placement settings is accepted by the API server and idempotent."""
 
 import uuid
 from pathlib import Path

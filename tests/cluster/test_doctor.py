@@ -1,4 +1,4 @@
-"""`doctor --context`: each thing that goes wrong with a server that runs, made for real."""
+"""`doctor --context` against real faults in a running server."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""`doctor --context`: each thing that keeps a pod from serving, made for real."""
+"""`doctor --context` against real faults that keep a pod from serving."""
 
 import json
 import os

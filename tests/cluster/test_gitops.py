@@ -1,4 +1,4 @@
-"""Argo CD for real: it deploys a rendered tree, keeps it as it is in Git, and leaves the data."""
+"""A real Argo CD deploys the rendered manifests, reverts drift and preserves the data."""
 
 import contextlib
 import json

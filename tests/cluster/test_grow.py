@@ -1,4 +1,4 @@
-"""`grow` on a real cluster: the pod runs on, whatever cuts it short."""
+"""`grow` on a real cluster keeps the pod running, even when interrupted."""
 
 import json
 import uuid

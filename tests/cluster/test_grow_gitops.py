@@ -1,4 +1,4 @@
-"""Growing a volume whose set Argo CD keeps: the way that `grow` tells, walked with Argo CD."""
+"""Expanding a volume managed by Argo CD, following the steps that `grow` prints."""
 
 from collections.abc import Iterator
 from pathlib import Path

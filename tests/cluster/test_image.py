@@ -1,4 +1,4 @@
-"""The image of Sturdis in a pod: its own user, a root that is read-only, and no rights at all."""
+"""The Sturdis image runs in a pod as an unprivileged user with a read-only root."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Which cluster is meant, by kubeconfigs as people have them."""
+"""Cluster selection and authentication with common kubeconfig layouts."""
 
 import os
 import stat

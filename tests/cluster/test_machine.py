@@ -1,4 +1,4 @@
-"""What the tests' own Kubernetes must do, so that what is tested on it means something."""
+"""Checks that the test cluster behaves like a real Kubernetes cluster."""
 
 import json
 import subprocess

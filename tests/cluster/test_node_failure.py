@@ -1,4 +1,4 @@
-"""A node that does not report: what `doctor` says of it, refuses, and does on a person's word."""
+"""How `doctor` diagnoses an unresponsive node and handles `--node-is-off`."""
 
 import re
 import subprocess

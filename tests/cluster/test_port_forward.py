@@ -1,4 +1,4 @@
-"""Streams to a pod: a forwarded port that carries all bytes and ends cleanly, and programs run."""
+"""Port forwarding to a pod, and running commands in it."""
 
 import hashlib
 import os

@@ -1,4 +1,4 @@
-"""What is rendered is what the API server takes, field by field, and gives back as written."""
+"""The API server accepts the rendered manifests and returns them unchanged."""
 
 import contextlib
 import json

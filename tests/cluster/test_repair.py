@@ -1,4 +1,4 @@
-"""A damaged file on a claim, mended by the commands of docs/repair.md as they stand there."""
+"""Repairs a damaged AOF on a PVC with the commands in docs/repair.md."""
 
 import os
 import re

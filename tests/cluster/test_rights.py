@@ -1,4 +1,4 @@
-"""Each verb by a user who has the rights of its file in `examples/rights`, and no others."""
+"""Runs each command with only the permissions of its role in `examples/rights`."""
 
 import json
 import os

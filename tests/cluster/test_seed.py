@@ -1,4 +1,4 @@
-"""The commands that people type at such a deployment, literally, with a password.
+"""Common kubectl commands work verbatim on a deployment with a password.
 
 test_seed_as_typed.py has them without one.
 """

@@ -1,4 +1,4 @@
-"""Three servers with sentinels in a cluster: what fails costs no job, and jobs flow again."""
+"""A Sentinel deployment on Kubernetes recovers from failures without losing jobs."""
 
 import json
 import secrets

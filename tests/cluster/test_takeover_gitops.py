@@ -1,4 +1,4 @@
-"""A handwritten deployment that Argo CD keeps becomes a rendered one, by the steps of `render`."""
+"""Takes over a handwritten Argo CD deployment with the steps that `render` prints."""
 
 import json
 import re

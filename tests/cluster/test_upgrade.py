@@ -1,4 +1,4 @@
-"""From one server to another by a changed spec: moves that keep the data, and those that do not."""
+"""Server upgrades through the config file: allowed ones keep data, others are rejected."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""`verify --context`: a healthy deployment passes, and each thing that is broken is found."""
+"""`verify --context` passes a healthy deployment and detects each kind of fault."""
 
 import json
 from collections.abc import Iterator
@@ -24,12 +24,12 @@ OBJECTS = (
     "prometheusrule/redis",
     "configmap/redis-config",
 )
-"""What can be deleted and made anew while the pod runs on."""
+"""Objects that can be deleted and recreated while the pod keeps running."""
 
 
 @pytest.fixture(scope="module")
 def running(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
-    """Give one deployment without a password for all; who changes it puts it right again."""
+    """Yield a shared deployment without a password. Tests must undo their changes."""
     folder = tmp_path_factory.mktemp("running")
     with deployments.deployed(cluster, folder, lines="monitoring: {queues: [mails]}\n") as found:
         yield found
@@ -37,7 +37,7 @@ def running(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 @pytest.fixture
 def changed(running: Deployed) -> Iterator[Deployed]:
-    """Give the same, to change: it is as its spec says afterwards."""
+    """Yield the shared deployment, and reapply its config after the test."""
     yield running
     running.kubectl("delete", "--ignore-not-found", *OBJECTS)  # lists are merged, not replaced
     running.apply()
@@ -45,7 +45,7 @@ def changed(running: Deployed) -> Iterator[Deployed]:
 
 @pytest.fixture(scope="module")
 def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
-    """Give one deployment with a password for all."""
+    """Yield a shared, password-protected deployment."""
     with deployments.deployed(cluster, tmp_path_factory.mktemp("guarded"), password=True) as found:
         yield found
 

@@ -1,4 +1,4 @@
-"""What `verify` and `cli` say to type is of this deployment, and errors name what people know."""
+"""Errors and advice from `verify` and `cli` refer to the actual deployment."""
 
 import base64
 import json
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.xdist_group("verify explains")
 
 @pytest.fixture(scope="module")
 def guarded(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployed]:
-    """Give one deployment with a password for all; the Secret's is another by now."""
+    """Yield a shared deployment whose Secret no longer matches the server's password."""
     folder = tmp_path_factory.mktemp("guarded")
     with deployments.deployed(cluster, folder, password=True) as found:
         other = base64.b64encode(secrets.token_hex(12).encode()).decode()
@@ -100,7 +100,7 @@ DOCUMENT = Path(__file__).parents[2] / "docs" / "kubernetes.md"
 
 
 def documented(namespace: str, kubectl: str) -> str:
-    """Give the documented commands that make the Secret, for another namespace."""
+    """Return the documented commands that create the Secret, adapted to `namespace`."""
     found = re.search(r"```sh\n(kubectl apply .*?)```", DOCUMENT.read_text(), re.DOTALL)
     assert found, "docs/kubernetes.md does not say how the Secret is made"
     return found[1].replace("-n redis ", f"-n {namespace} ").replace("kubectl ", f"{kubectl} ")

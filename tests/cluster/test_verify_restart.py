@@ -1,4 +1,4 @@
-"""`verify --context --restart`: the pod is deleted, and its data is in the next one."""
+"""`verify --context --restart` deletes the pod and checks that the data survives."""
 
 import subprocess
 from collections.abc import Iterator

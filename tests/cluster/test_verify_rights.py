@@ -1,4 +1,4 @@
-"""`verify --context` by a user of few rights: what needs more is unknown, the rest goes on."""
+"""`verify --context` reports checks that the user may not run as unknown."""
 
 from collections.abc import Iterator
 
@@ -10,7 +10,7 @@ from tests.cluster.deployments import POD, SECRET, Deployed
 from tests.cluster.machine.places import LIMITED
 from tests.support.running import error_code
 
-# The user of few rights is our cluster's
+# The restricted user exists only in our test cluster.
 pytestmark = [pytest.mark.usefixtures("machine"), pytest.mark.xdist_group("verify rights")]
 
 LOOKING = {

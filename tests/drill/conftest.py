@@ -1,4 +1,4 @@
-"""What the tests of drills share."""
+"""Shared fixtures for drill tests."""
 
 import os
 

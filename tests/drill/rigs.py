@@ -15,7 +15,7 @@ from sturdis.drill.local.rig import Rig, RigPlan
 
 @contextlib.contextmanager
 def rigged(folder: Path, plan: RigPlan) -> Iterator[Rig]:
-    """Give a rig that serves, and whose journal has nothing left at the end."""
+    """Yield a running rig, and clean it up afterwards."""
     with Journal(folder) as journal, Rig(plan, folder / "rig", journal) as rig:
         rig.start()
         yield rig
@@ -31,7 +31,7 @@ def faulty(
     guarded: bool = True,
     settings: Mapping[str, str] | None = None,
 ) -> Iterator[RigFault]:
-    """Give a fault that is prepared, of a rig that serves."""
+    """Yield a prepared fault on a running rig."""
     kind = FAULTS[type(options)]
     plan = kind.plan(options, RigPlan(server, guarded))
     plan = dataclasses.replace(plan, settings={**plan.settings, **(settings or {})})
@@ -44,7 +44,7 @@ def faulty(
 
 
 def figure(fault: RigFault, name: str) -> float:
-    """Give a figure that was seen."""
+    """Return a fault's measurement, asserting that it was recorded."""
     seen = fault.figures()[name]
     assert seen is not None, name
     return seen

@@ -1,4 +1,4 @@
-"""Bounds of a share, held against the binomial distribution counted in whole numbers."""
+"""Confidence bounds of a proportion, checked against the exact binomial distribution."""
 
 from fractions import Fraction
 from math import comb

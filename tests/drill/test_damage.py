@@ -1,4 +1,4 @@
-"""Which jobs the destroyed bytes name."""
+"""Identifying the jobs that are referenced in destroyed bytes."""
 
 import pytest
 from hypothesis import given

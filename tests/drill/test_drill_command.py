@@ -1,4 +1,4 @@
-"""`sturdis drill` as its users run it: runs, what it refuses, and that it mends what it broke."""
+"""The `sturdis drill` command: runs, rejected input and cleanup of injected faults."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""How a drill ends that an error ends, after what was found or before: a failure stays one."""
+"""A drill that is interrupted by an error still reports the failures it found."""
 
 import contextlib
 from collections.abc import Iterator, Sequence

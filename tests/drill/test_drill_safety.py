@@ -1,4 +1,4 @@
-"""What a drill keeps to itself, and what it undoes whatever else cannot be undone."""
+"""A drill never reveals secrets, and undoes every step it can even if some fail."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A guard that takes more than what is torn is found out at once, whatever a drill may lose."""
+"""A drill fails at once if the startup AOF check removes more than the torn tail."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The file of hooks: what is understood, what it lets a drill do, and what is refused in it."""
+"""Parsing and validation of the drill hooks file."""
 
 import pytest
 

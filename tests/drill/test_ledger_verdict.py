@@ -1,4 +1,4 @@
-"""What may be lost, when a verdict may be asked for, and what is not known."""
+"""Ledger verdicts: allowed losses, timing requirements and unknown outcomes."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""What pods of load are given is what the Python load imports: no module less, and none more."""
+"""Load pods receive exactly the modules that the Python load generator imports."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What a load adds follows from its seed, and what a refusal says from its first word."""
+"""Generated load depends on the seed, and errors are classified by their first word."""
 
 from collections import Counter
 

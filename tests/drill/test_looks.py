@@ -1,4 +1,4 @@
-"""Looks at a server's fsyncs that go on until it is dead."""
+"""Polling of a server's fsync state continues until the server dies."""
 
 import os
 import signal

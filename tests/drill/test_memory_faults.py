@@ -1,4 +1,4 @@
-"""Memory that is full by the kernel's measure; by the server's own it is in test_ci_set.py."""
+"""Out-of-memory faults at the kernel level. See test_ci_set.py for `maxmemory`."""
 
 import pytest
 

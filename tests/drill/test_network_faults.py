@@ -1,4 +1,4 @@
-"""Links that are slow, deaf or cut, and servers that take no more clients."""
+"""Network faults: slow, unresponsive or cut connections, and client limits."""
 
 import socket
 import subprocess

@@ -1,4 +1,4 @@
-"""One verdict: of the ledger, of what the drill's file expects, and of how the run went."""
+"""Tests for combining the ledger, the expectations and the run result into a verdict."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""What a power cut leaves of a file."""
+"""Tests for how much of a file survives a power cut."""
 
 import pytest
 from hypothesis import given

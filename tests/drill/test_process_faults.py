@@ -1,4 +1,4 @@
-"""Faults of processes, disks and clocks: what each does to a server, and what is kept after it."""
+"""Tests for process, disk and clock faults, and the data that survives them."""
 
 import contextlib
 import os
@@ -29,7 +29,7 @@ PAUSE = 0.001
 
 
 class Writer:
-    """Counts up in a server, and remembers what it was told when."""
+    """Increments a counter on a server and records the time of each acknowledgement."""
 
     def __init__(self, rig: Rig) -> None:
         self._rig = rig

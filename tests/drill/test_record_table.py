@@ -1,4 +1,4 @@
-"""The drill record's lines and tables, by values."""
+"""Tests for the log lines and tables of the drill record."""
 
 import re
 

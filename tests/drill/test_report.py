@@ -1,4 +1,4 @@
-"""The report of a run: its numbers are the ledger's, in every form."""
+"""Tests that every format of a run's report matches the ledger."""
 
 import re
 from html.parser import HTMLParser

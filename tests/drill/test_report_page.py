@@ -1,4 +1,4 @@
-"""The page of a report in a browser: nothing stands over another, and nothing is out of sight."""
+"""Browser tests that nothing on the report page overlaps or is cut off."""
 
 import base64
 import html
@@ -53,7 +53,7 @@ kept.id = "told";
 kept.textContent = btoa(unescape(encodeURIComponent(JSON.stringify(told))));
 parent.document.body.append(kept);
 </script>"""
-"""Tells of the page what a reader would see of it."""
+"""A script that measures the layout and contrast of the rendered page."""
 
 FRAME = """<!doctype html><meta charset="utf-8"><meta name="color-scheme" content="light dark">
 <body><iframe width="{width}" height="2000" srcdoc="{page}"></iframe></body>"""
@@ -81,7 +81,7 @@ def page(tmp_path_factory):
 
 
 def seen(page, tmp_path, width: int, *, dark: bool) -> Any:
-    """Have the page drawn, and give what is seen of it."""
+    """Render the page and return its layout measurements."""
     framed = html.escape(page.read_text().replace("</body>", f"{LOOK}</body>"))
     looked_at = tmp_path / "looked_at.html"
     looked_at.write_text(FRAME.format(width=width, page=framed))

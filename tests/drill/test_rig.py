@@ -1,4 +1,4 @@
-"""A server of a drill's own: started, killed, started again, and nothing of it left."""
+"""Tests for starting, killing, restarting and cleaning up a drill's server."""
 
 import os
 import socket

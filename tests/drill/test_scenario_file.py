@@ -1,4 +1,4 @@
-"""Drills' files: what they say, and the line of what is wrong in them."""
+"""Tests for parsing drill files and reporting errors with line numbers."""
 
 from typing import get_args
 

@@ -1,4 +1,4 @@
-"""A server that is killed for a drill: what was seen of it before, and whether it came back."""
+"""Tests for killing a server during a drill and detecting its restart."""
 
 import signal
 import subprocess

@@ -1,4 +1,4 @@
-"""The library between a server and the system: what it records, and what its switches do."""
+"""Tests for what the preloaded shim records and the faults it injects."""
 
 import errno
 import os

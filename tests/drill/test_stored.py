@@ -1,4 +1,4 @@
-"""What is kept of a run: the command that runs it again, and exit statuses."""
+"""Tests for the rerun command and exit status of a stored run."""
 
 import shlex
 

@@ -1,4 +1,4 @@
-"""What is kept of a run is held together: its record against its logs and its survey."""
+"""Tests for checking a stored run against its logs and job snapshot."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""The undo journal as text: what is open is known from every prefix of it."""
+"""Tests for reading open steps from a complete, truncated or damaged undo journal."""
 
 import pytest
 from hypothesis import given

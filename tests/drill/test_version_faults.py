@@ -1,4 +1,4 @@
-"""Another version of the server on the same data: let at it, or refused before it is touched."""
+"""Tests for server upgrades and rejected downgrades on existing data."""
 
 import tempfile
 from pathlib import Path

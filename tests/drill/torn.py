@@ -1,4 +1,4 @@
-"""What a server of the matrix wrote, for trials on copies of it, and trials by a pod's script."""
+"""Helpers for torn-write trials, including trials that use the pod's start script."""
 
 import contextlib
 import subprocess

@@ -1,4 +1,4 @@
-"""Hash slots as a cluster counts them, and what its nodes say of each other."""
+"""Tests for cluster hash slots and for parsing CLUSTER NODES."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Sturdis ends cleanly with what started it, unless it was put into the background."""
+"""Tests that Sturdis exits with its parent unless it runs in the background."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The Sturdis that is installed in this Python, run in a folder and a home of its own."""
+"""Run the installed Sturdis in an isolated working and home directory."""
 
 import contextlib
 import itertools

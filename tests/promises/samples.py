@@ -1,4 +1,4 @@
-"""Has a build store one of each thing that it can, and notes in `expected/` what each holds."""
+"""Write a sample of each stored format, and record its contents in `expected/`."""
 
 import json
 import shutil

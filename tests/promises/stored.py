@@ -1,4 +1,4 @@
-"""Today's build in a copy of the samples of a release, and how what it reads there is compared."""
+"""Run the current build on a release's samples, and check what it reads."""
 
 import json
 import sqlite3

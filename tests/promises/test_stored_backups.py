@@ -1,4 +1,4 @@
-"""Promise 2 for backups that are encrypted, damaged, or hold accidents."""
+"""Compatibility tests for backups with encryption, damage or bulk deletions."""
 
 import pytest
 

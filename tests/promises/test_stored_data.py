@@ -1,4 +1,4 @@
-"""Promise 2: the samples that each release stored open whole in this build."""
+"""Promise 2: this build can read all sample data stored by earlier releases."""
 
 import json
 import socket

@@ -90,7 +90,7 @@ def test_every_module_that_may_store_data_is_listed():
 
 
 def classes_in(info, found):
-    """Add the classes that a type consists of to `found`."""
+    """Add the classes that a type consists of to the given set."""
     if isinstance(info, tuple):
         for item in info:
             classes_in(item, found)

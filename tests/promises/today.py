@@ -1,4 +1,4 @@
-"""Today's build, without the start of an interpreter for each command."""
+"""Run the current build without starting a new interpreter for each command."""
 
 from tests.promises.build import Build
 from tests.support import preloaded

@@ -1,4 +1,4 @@
-"""The page of `sturdis queues board` and `sturdis up --board`, by the real bull-board."""
+"""Tests for `sturdis queues board` and `sturdis up --board` with real bull-board."""
 
 import contextlib
 import json

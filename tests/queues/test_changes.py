@@ -1,4 +1,4 @@
-"""What `sturdis queues` changes is left as each release of BullMQ leaves it."""
+"""Tests that `sturdis queues` changes keys exactly as each BullMQ version does."""
 
 import re
 import shlex

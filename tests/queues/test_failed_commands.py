@@ -1,4 +1,4 @@
-"""Whichever command of change.lua fails, each job is whole and in one state, or comes back."""
+"""Tests that jobs stay intact or recoverable if any command in change.lua fails."""
 
 from collections import Counter
 from itertools import count
@@ -57,7 +57,7 @@ def states(link):
 
 
 def whole_jobs(link):
-    """Give the jobs that exist, once it is seen that each is whole and in one state."""
+    """Assert that each job is intact and in one state, and return the job IDs."""
     found = states(link)
     entries = Counter(job for job in found.pop("wait") if not is_marker(job))
     entries.update(job for scored in found.values() for job in scored[::2])

@@ -1,4 +1,4 @@
-"""Filters see what JSON.stringify and Python's json wrote, or say that they cannot tell."""
+"""Tests for job filters on JSON written by Node and Python."""
 
 import json
 import random

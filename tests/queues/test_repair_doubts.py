@@ -1,4 +1,4 @@
-"""Where the keys allow two readings, `queues check` says so and `repair` destroys nothing."""
+"""Tests that ambiguous keys are reported by `queues check` and kept by `repair`."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`sturdis queues` and `sturdis queues show`, on the keys of every release and beside others'."""
+"""Tests for `sturdis queues` and `sturdis queues show` with each BullMQ version."""
 
 import asyncio
 import json

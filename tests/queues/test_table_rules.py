@@ -1,4 +1,4 @@
-"""The table of queues: what it says of each, and which comes first."""
+"""Tests for the contents and row order of the queue table."""
 
 import pytest
 from hypothesis import given

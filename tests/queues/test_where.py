@@ -1,4 +1,4 @@
-"""Conditions on jobs: what they can name, and that none runs code, hangs or eats memory."""
+"""Tests for `--where` conditions: available fields, safety and resource limits."""
 
 import resource
 import subprocess

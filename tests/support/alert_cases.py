@@ -1,4 +1,4 @@
-"""What Prometheus may have of a deployment, and which alert is to fire on it.
+"""Prometheus test cases: input series and the alerts that they should trigger.
 
 Values are written as promtool reads them, one every 30 s: `1x9` is ten times 1, `_` no value.
 """
@@ -52,12 +52,12 @@ class Case:
 
 
 def at(minute: int, name: str, *alerts: str, **series: str) -> Case:
-    """Give a case of metrics without labels of their own."""
+    """Return a case of metrics without labels of their own."""
     return Case(name, series, minute, alerts)
 
 
 def runs(count: int, values: int) -> dict[str, str]:
-    """Give the series of a server that was started `count` times, `values` scrapes each."""
+    """Return the series of a server that was started `count` times, `values` scrapes each."""
     kept = f"1x{values - 1} stale"
     after = ["", *(f"_x{values * number} " for number in range(1, count))]
     return {f'redis_instance_info{{run_id="{chr(ord("a") + number)}"}}': f"{gap}{kept}"
@@ -69,7 +69,7 @@ def errors(kind: str, values: str) -> dict[str, str]:
 
 
 def waiting(jobs: str) -> dict[str, str]:
-    """Give the jobs that wait in a queue with a name that is hard to write."""
+    """Return the jobs that wait in a queue with a name that is hard to write."""
     name = QUEUES[1].replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
     return {f'redis_script_values{{key="{name}"}}': jobs}
 
@@ -138,7 +138,7 @@ OF_EVERY_QUEUE = (
     "RedisQueueNotServed", "RedisQueueBehind", "RedisQueueFailing", "RedisDelayedJobsOverdue",
     "RedisFlowParentsStuck", "RedisSchedulerDead",
 )  # fmt: skip
-"""Alerts on queues that nobody names."""
+"""Alerts for automatically discovered queues."""
 
 EVERY = 'filename="/config/every-queue.lua"'
 
@@ -202,7 +202,7 @@ ARCHIVE = (
 
 
 def counters() -> Iterator[Case]:
-    """Give the cases of counters that are there from the start."""
+    """Yield the cases of counters that are there from the start."""
     for metric, alert in {
         "redis_rejected_connections_total": "RedisConnectionsRejected",
         "redis_aof_delayed_fsync": "RedisAofFsyncDelayed",
@@ -214,7 +214,7 @@ def counters() -> Iterator[Case]:
 
 
 def refusals() -> Iterator[Case]:
-    """Give the cases of errors, which have no counter before the first."""
+    """Yield the cases of errors, which have no counter before the first."""
     for kind, alert in {
         "OOM": "RedisOutOfMemoryErrors",
         "READONLY": "RedisReadOnlyErrors",

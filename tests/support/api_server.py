@@ -68,7 +68,7 @@ def holding(held: Sequence[Manifest], folder: Path) -> Iterator[Path]:
             self.wfile.write(body)
 
         def log_message(self, *_words: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         address = f"http://127.0.0.1:{server.server_port}"

@@ -16,7 +16,7 @@ NAMES = st.sampled_from(
 
 
 def command(*words: bytes) -> bytes:
-    """Give a command as servers write it."""
+    """Return a command as servers write it."""
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in words)
 
 
@@ -32,6 +32,6 @@ UNITS = st.lists(st.one_of(COMMANDS, ANNOTATIONS, TRANSACTIONS), max_size=8)
 
 
 def pieces(text: bytes, cuts: list[int]) -> list[bytes]:
-    """Part `text` at `cuts`."""
+    """Split `text` at the offsets in `cuts`."""
     edges = [0, *sorted(min(cut, len(text)) for cut in cuts), len(text)]
     return [text[start:end] for start, end in itertools.pairwise(edges)]

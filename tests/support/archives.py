@@ -1,4 +1,4 @@
-"""An archiver beside a server, and what it tells."""
+"""Run an archiver in a background thread and collect its notices."""
 
 import contextlib
 import queue
@@ -147,7 +147,7 @@ def end_with_clock_ahead(store: Store) -> int:
 
 
 def wait_until_stored(server: Server) -> int:
-    """Return when all is stored that the server wrote, with its offset."""
+    """Wait until all of the server's writes are backed up, and return the offset."""
     end = int(server.info("replication")["master_repl_offset"])
 
     def is_acknowledged() -> bool:
@@ -179,7 +179,7 @@ def restored(
 
 
 def counters_of(server: Server) -> dict[bytes, int]:
-    """Return the counters of job ids, which a restore raises, and put them to rest."""
+    """Return the job ID counters, which a restore increases."""
     with Link(Address(LOOPBACK, server.port)) as link:
         keys = link.call("KEYS", "*:id")
         assert isinstance(keys, tuple)

@@ -1,4 +1,4 @@
-"""A server with its application and a backup of either kind."""
+"""Test environments with a server, an application and a backup in either mode."""
 
 import json
 import re
@@ -29,7 +29,7 @@ class Site:
     """A server that can be restarted, its application, and its backup."""
 
     expect = ()
-    """The expectations that its next archiver gets."""
+    """The per-queue rules to pass to the next backup process."""
 
     def __init__(self, folder, stack):
         self.folder, self._stack, self.address = folder, stack, str(folder / "store")
@@ -38,12 +38,12 @@ class Site:
         self.url = f"redis://{LOOPBACK}:{self.server.port}"
 
     def save(self):
-        """Return the server's data as it is now."""
+        """Save an RDB snapshot and return its path."""
         self.server.call("SAVE")
         return shutil.move(self.folder / "live/dump.rdb", self.folder / f"{clock.now_ms()}.rdb")
 
     def restart(self, saved=None):
-        """Let the server come back empty, or with what it has saved."""
+        """Restart the server, either empty or from the `saved` snapshot."""
         self.server.kill()
         if saved:
             shutil.copy(saved, self.folder / "live/dump.rdb")
@@ -93,7 +93,7 @@ class Site:
 
 
 class Stream(Site):
-    """Each block has an archiver of its own, so each also tests a restart of the archiver."""
+    """A replication-mode backup. Each `with` block restarts the backup process."""
 
     @contextmanager
     def backed_up(self):
@@ -122,7 +122,7 @@ class Stream(Site):
 
 
 class Exports(Site):
-    """Each block has an exporter of its own, too."""
+    """An export-mode backup. Each `with` block uses a new exporter."""
 
     @contextmanager
     def backed_up(self):
@@ -149,7 +149,7 @@ class Exports(Site):
 
 
 class Journal(Exports):
-    """Exports with their journal; each block has an archiver of its own."""
+    """An export-mode backup with a change log, restarted for each `with` block."""
 
     @contextmanager
     def backed_up(self):

@@ -24,7 +24,7 @@ OFFLINE = (
     "--no-first-run", "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 )  # fmt: skip
-"""The full Chromium would otherwise call its maker's servers."""
+"""Flags that stop the full Chromium build from contacting Google's servers."""
 
 SCREENSHOT_SECONDS = 60
 
@@ -96,7 +96,7 @@ def _run_with_timeout(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
-    """Save a screenshot of a page, and return the page as the browser has it, with its console."""
+    """Save a screenshot of a page, and return its DOM and console output."""
     files = (f"--user-data-dir={folder / 'profile'}", f"--screenshot={picture}")
     command = [
         tiers.browser(),
@@ -107,7 +107,7 @@ def draw(url: str, picture: Path | str, folder: Path, *options: str) -> str:
         *options,
         url,
     ]
-    for _attempt in range(3):  # on a busy machine Chromium may stand still for good
+    for _attempt in range(3):  # Chromium can hang on a busy machine
         with suppress(subprocess.TimeoutExpired):
             drawn = _run_with_timeout(command)
             break

@@ -1,4 +1,4 @@
-"""A real S3 server on a folder, and Azurite, Microsoft's emulator of Azure Storage."""
+"""Local object storage for tests: MinIO for S3, and Azurite for Azure Storage."""
 
 import base64
 import contextlib
@@ -19,16 +19,16 @@ from tests.matrix import CACHE
 from tests.support.servers import LOOPBACK, wait_until
 
 MINIO = CACHE / "sturdis/minio/minio"
-"""Where scripts/minio puts it."""
+"""Installed by scripts/minio."""
 
 AZURITE = CACHE / "sturdis/azurite/node_modules/.bin/azurite-blob"
-"""Where scripts/azurite puts it."""
+"""Installed by scripts/azurite."""
 
 KEY, SECRET, BUCKET = "tests", "of-the-tests", "jobs"
 
 
 def missing() -> str:
-    """Say why there is no S3 server; empty: there is one."""
+    """Return why MinIO is unavailable, or an empty string if it is installed."""
     return "" if shutil.which(MINIO) else "no MinIO (scripts/minio)"
 
 
@@ -43,7 +43,7 @@ class S3Server:
     process: subprocess.Popen[bytes] | None = None
 
     def environ(self, **others: str) -> dict[str, str]:
-        """Return the variables by which clients find it."""
+        """Return the environment variables that clients need to connect."""
         return {
             "AWS_ENDPOINT_URL": f"http://{self.host}:{self.port}", "AWS_REGION": "us-east-1",
             "AWS_ACCESS_KEY_ID": KEY, "AWS_SECRET_ACCESS_KEY": SECRET, **others,
@@ -68,7 +68,7 @@ class S3Server:
             return connection.getresponse().status == 200
 
     def start(self) -> None:
-        """Start it, again after `stop`."""
+        """Start the server, or restart it after `stop`."""
         command = [
             str(MINIO), "server", "--quiet", "--address", f"{self.host}:{self.port}",
             "--console-address", f"{LOOPBACK}:0", str(self.folder),
@@ -85,7 +85,7 @@ class S3Server:
         return False
 
     def stop(self) -> None:
-        """End it; what it stored stays."""
+        """Kill the server, keeping its data."""
         assert self.process is not None
         self.process.kill()
         self.process.wait()
@@ -93,7 +93,7 @@ class S3Server:
 
 @contextlib.contextmanager
 def s3_server(folder: Path, host: str = LOOPBACK) -> Iterator[S3Server]:
-    """Run an S3 server until the block ends; clients in this process find it."""
+    """Run an S3 server and point this process's AWS environment variables at it."""
     (folder / BUCKET).mkdir(parents=True)
     server = S3Server(ports.free_port(), folder, host)
     server.start()
@@ -108,13 +108,13 @@ def s3_server(folder: Path, host: str = LOOPBACK) -> Iterator[S3Server]:
 
 
 def azurite_missing() -> str:
-    """Say why there is no Azurite; empty: there is one."""
+    """Return why Azurite is unavailable, or an empty string if it is installed."""
     return "" if shutil.which(AZURITE) and shutil.which("node") else "no Azurite (scripts/azurite)"
 
 
 @contextlib.contextmanager
 def azurite(folder: Path) -> Iterator[dict[str, str]]:
-    """Run Azurite with a container, and yield the variables by which clients find it."""
+    """Run Azurite with one container, and yield the environment variables for clients."""
     port, key = ports.free_port(), base64.b64encode(SECRET.encode()).decode()
     endpoint = f"http://{LOOPBACK}:{port}/{KEY}"
     command = [

@@ -1,4 +1,4 @@
-"""Objects of a cluster as an API server gives them: values to plan and to explain from."""
+"""Builders for Kubernetes objects in the form that an API server returns them."""
 
 import copy
 from typing import Any
@@ -20,7 +20,7 @@ def rendered(spec: Spec) -> list[Manifest]:
 
 
 def alive(manifest: Manifest, *, by: str = "sturdis", operation: str = "Apply") -> Manifest:
-    """Give an object as it is once it was applied, by whom."""
+    """Return a manifest as it looks after the field manager `by` has applied it."""
     live = copy.deepcopy(manifest)
     live["metadata"] |= {
         "uid": f"uid-of-{manifest['metadata']['name']}",
@@ -61,7 +61,7 @@ def _pod_spec(spec: Spec) -> Manifest:
 
 
 def nothing(spec: Spec, **other: Any) -> Facts:
-    """Give the facts of a cluster without the deployment."""
+    """Return the facts of a cluster where nothing is deployed."""
     live = {ref_of(one): None for one in rendered(spec) if one["kind"] != NAMESPACE.kind}
     given: dict[str, Any] = {
         "commands": COMMANDS,
@@ -77,7 +77,7 @@ def nothing(spec: Spec, **other: Any) -> Facts:
 
 
 def running(spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **other: Any) -> Facts:
-    """Give the facts of a cluster where the deployment serves."""
+    """Return the facts of a cluster where the deployment is running."""
     live = {
         ref_of(one): alive(one, by=by, operation=operation)
         for one in rendered(spec)
@@ -92,7 +92,7 @@ def running(spec: Spec, *, by: str = "sturdis", operation: str = "Apply", **othe
 
 
 def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...]:
-    """Plan with a dry run that gives what was applied, over what is there."""
+    """Build an apply plan, using a simulated dry run."""
     intended = plan.intend(spec, rendered(spec), facts, adopt=adopt)
     tried = []
     for step in intended:
@@ -105,5 +105,5 @@ def planned(spec: Spec, facts: Facts, *, adopt: bool = False) -> tuple[Step, ...
 
 
 def _result(manifest: Manifest, live: Manifest | None) -> Manifest:
-    """Give what a server would make of it: the defaults are none here."""
+    """Return the object that an API server would store, without filling in defaults."""
     return copy.deepcopy(manifest) if live is None else alive(manifest)

@@ -1,4 +1,4 @@
-"""A real cluster of servers on this machine, each with a part of the hash slots."""
+"""A real Redis Cluster on this machine."""
 
 import contextlib
 from collections.abc import Iterator, Sequence

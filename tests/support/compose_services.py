@@ -137,7 +137,7 @@ class Engine:
 
 @contextlib.contextmanager
 def engine(folder: Path) -> Iterator[Engine]:
-    """Give an engine with a network of its own; end all its processes afterwards."""
+    """Yield an engine with its own network, and kill all its processes afterwards."""
     folder.mkdir()
     hold = ["unshare", "--net", "sh", "-c", "busybox ip link set lo up && echo up && exec cat"]
     with subprocess.Popen(hold, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:

@@ -1,4 +1,4 @@
-"""The data of a server, in a form that is the same on every release."""
+"""Reads a server's data in a form that can be compared across versions."""
 
 from sturdis.access.redis.client import Link
 from sturdis.data.shared.key_copy import fields_of

@@ -1,4 +1,4 @@
-"""A store that counts what is asked of another."""
+"""A store wrapper that records reads and listings."""
 
 import sys
 from collections.abc import Iterator
@@ -10,7 +10,7 @@ from sturdis.data.archive.stores.store import Store
 
 
 class CountingStore:
-    """Passes every call on, and notes the objects that are read and the entries that are listed."""
+    """Delegates to a store, recording the objects read and the size of each listing."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
@@ -35,7 +35,7 @@ class CountingStore:
 
 @contextmanager
 def folder_listings() -> Iterator[list[int]]:
-    """Note the entries of each listing in this thread, for code that opens its stores itself."""
+    """Record the size of each listing in this thread, for code that opens its own stores."""
     listings: list[int] = []
 
     def note(frame: Any, event: str, returned: Any) -> None:

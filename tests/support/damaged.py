@@ -1,4 +1,4 @@
-"""Folders whose append-only file is damaged, and what `repair` makes of them."""
+"""Helpers that create and repair data directories with a damaged AOF."""
 
 import json
 from pathlib import Path
@@ -32,31 +32,31 @@ def folder(path: Path, server: str, increment: bytes = WHOLE) -> Path:
 
 
 def broken(text: bytes, at: int) -> bytes:
-    """Make four bytes wrong: a single one can be put right."""
+    """Overwrite four bytes, because a single corrupt byte could be corrected."""
     return text[:at] + b"\xff" * 4 + text[at + 4 :]
 
 
 def damaged(path: Path, server: str) -> Path:
-    """Make one whose increment is damaged in the middle."""
+    """Create a data directory whose incremental AOF is damaged in the middle."""
     return folder(path, server, broken(WHOLE, len(HEAD) + 20))
 
 
 def contents(path: Path) -> dict[str, bytes]:
-    """Give all files below a folder."""
+    """Return the contents of all files under a directory, by relative path."""
     return {
         str(one.relative_to(path)): one.read_bytes() for one in path.rglob("*") if one.is_file()
     }
 
 
 def repair(path: Path, server: str) -> Repaired:
-    """Repair a folder, which must pass the guard of `up` afterwards."""
+    """Repair a directory, and assert that it then passes the startup AOF check."""
     repaired = run.repair(path, agree=lambda _plan: True, server=server)
     assert not guarding.objection(path, server)
     return repaired
 
 
 def told(path: Path, *options: str) -> dict[str, Any]:
-    """Run the command, and give what it told."""
+    """Run `sturdis repair --json` and return the parsed output."""
     answer = sturdis("repair", str(path), "--json", *options)
     found = json.loads(answer.stdout)
     assert isinstance(found, dict)

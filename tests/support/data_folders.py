@@ -9,5 +9,5 @@ def contents(folder: Path) -> dict[str, bytes]:
     return {
         str(path.relative_to(folder)): path.read_bytes()
         for path in sorted(folder.rglob("*"))
-        if path.is_file() and not path.name.endswith(".lock")  # which name their holder
+        if path.is_file() and not path.name.endswith(".lock")  # these identify the lock holder
     }

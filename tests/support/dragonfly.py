@@ -45,7 +45,7 @@ GROWING = {
     b"XADD", b"XGROUP", b"ZADD", b"ZINTERSTORE", b"ZRANGESTORE", b"ZUNIONSTORE", b"RPOPLPUSH",
     b"LMOVE",
 }  # fmt: skip
-"""Refused when it is full: those with DENYOOM in its source, RPOPLPUSH as recorded, and LMOVE."""
+"""Commands rejected when out of memory: DENYOOM ones, RPOPLPUSH (recorded) and LMOVE."""
 
 ON_REQUEST = {"tiered", "persistence", "transaction", "commandstats", "errorstats", "acl"}
 """Sections that a bare INFO leaves out."""
@@ -91,7 +91,7 @@ local redis = (function(real)
     return judged
 end)(redis);
 """
-"""Put before each script: it judges every command that the script calls."""
+"""Lua code prepended to each script to validate every command that it calls."""
 
 Words = Sequence[bytes]
 Answer = Callable[[bytes], bytes]
@@ -99,18 +99,18 @@ Answer = Callable[[bytes], bytes]
 
 
 def recorded(name: str) -> str:
-    """Give a file of recorded replies."""
+    """Read a file of recorded Dragonfly replies."""
     return (Path(__file__).parent / "dragonfly_replies" / f"{name}.txt").read_text()
 
 
 def sections(text: str) -> dict[str, dict[str, str]]:
-    """Give the fields of INFO by the title of their section."""
+    """Return the INFO fields, grouped by section title."""
     parts = (part.partition("\n") for part in re.split(r"(?m)^# ", text)[1:])
     return {title.strip(): replies.parse(fields) for title, _end, fields in parts}
 
 
 def _refusal(words: Words) -> str:
-    """Return Dragonfly's error for a command that Redis accepts; empty: there is none."""
+    """Return Dragonfly's error for a command that Redis accepts, or an empty string."""
     match words:
         case [name, *_] if name in LACKING:
             return f"ERR unknown command `{name.decode()}`"
@@ -147,7 +147,7 @@ def _error(text: str) -> tuple[Words, Answer]:
 
 
 def _rewritten(rewrite: Callable[[str], str]) -> Answer:
-    """Give an answer that rewrites a text, and passes on errors and QUEUED."""
+    """Return a function that rewrites text replies but not errors or QUEUED."""
 
     def answer(reply: bytes) -> bytes:
         if not reply.startswith((b"$", b"=")):
@@ -183,7 +183,7 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         """Fields of INFO that only Dragonfly has."""
 
     def translate(self, words: Words) -> tuple[Words, Answer]:
-        """Return what is sent to the real server for a command, and what becomes of its reply."""
+        """Return the command to send to the real server, and a rewriter for its reply."""
         upper = [word.upper() for word in words[:5]]
         if error := _refusal(upper):
             return _error(error)
@@ -200,7 +200,7 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
             case [b"INFO", *_]:
                 wanted = {word.decode().lower() for word in words[1:]}
                 found = [b"INFO", b"all"], _rewritten(lambda text: self._info(text, wanted))
-            case [b"HELLO", *_]:  # it accepts a name with a blank
+            case [b"HELLO", *_]:  # Dragonfly allows spaces in client names
                 found = words[:2], bytes
             case [b"CLIENT", b"LIST", *_]:
                 found = words, _rewritten(_client_list)
@@ -257,7 +257,7 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
         now = str(int(time.time()))
         if reply.startswith(b"+"):
             self.changed["last_success_save"] = now
-        else:  # which no later success clears
+        else:  # a later successful save does not clear this error
             error = replies.parse(recorded("info-persistence-failed"))["last_error"]
             self.changed |= {"last_failed_save": now, "last_error": error}
         return reply
@@ -290,7 +290,7 @@ class _Dragonfly(socketserver.ThreadingTCPServer):
 
 
 def _read_reply(stream: BufferedReader) -> bytes:
-    """Give one whole reply in RESP 2 or 3, unchanged; empty: the connection is closed."""
+    """Read one raw RESP2 or RESP3 reply, or empty bytes if the connection is closed."""
     line = stream.readline()
     kind = line[:1]
     if kind in {b"$", b"=", b"!"} and (size := int(line[1:])) >= 0:
@@ -334,14 +334,14 @@ class _Forwarder(socketserver.BaseRequestHandler):
 
 @contextlib.contextmanager
 def standing_in(folder: Path, mode: str = EMULATED) -> Iterator[str]:
-    """Give the address of what answers as a Dragonfly that was started in this mode."""
+    """Yield the URL of a simulated Dragonfly server in the given mode."""
     with with_backend(folder, mode) as (address, _server):
         yield address
 
 
 @contextlib.contextmanager
 def with_backend(folder: Path, mode: str = EMULATED) -> Iterator[tuple[str, Server]]:
-    """Give that address, and the real server behind it."""
+    """Yield the URL of a simulated Dragonfly server, and the real server behind it."""
     with start_server(folder) as server, _Dragonfly(server, folder, mode) as proxy:
         serving = threading.Thread(target=proxy.serve_forever, args=(0.01,))
         serving.start()

@@ -1,4 +1,4 @@
-"""Drills as values: events and surveys for tests, by hand and by hypothesis."""
+"""Builders and Hypothesis strategies for drill events and final job states."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -33,14 +33,14 @@ SURVEYED_AT = 1_000_000
 
 @dataclass(frozen=True)
 class Drill:
-    """What a drill left behind."""
+    """The events and final job states recorded by a drill."""
 
     events: tuple[Event, ...]
     survey: Survey
 
 
 def drill(*parts: Event | SurveyedJob) -> Drill:
-    """Sort what a drill left behind into its events and its survey."""
+    """Build a `Drill` from a mix of events and remaining jobs."""
     left = tuple(part for part in parts if isinstance(part, SurveyedJob))
     told = tuple(part for part in parts if not isinstance(part, SurveyedJob))
     return Drill(told, Survey(SURVEYED_AT, left))
@@ -63,12 +63,12 @@ def done(uuid: str, at: int = 30, *, job_id: str = "1", starts: int = 1) -> Done
 def killed(
     number: int, at: int, *, delayed: int | None = 0, pending: bool | None = False
 ) -> tuple[Killed, Served]:
-    """A kill, and the server that serves 100 ms later."""
+    """Return the events for a server kill and its recovery 100 ms later."""
     return Killed(at, number, 7, delayed, pending), Served(at + 100, number, 8)
 
 
 def made(kind: Callable[..., Part], *values: st.SearchStrategy[Any]) -> st.SearchStrategy[Part]:
-    """Draw what `kind` makes of the values; `st.builds` looks at its signature for a second."""
+    """Like `st.builds`, but without its slow signature inspection."""
     return st.tuples(*values).map(lambda drawn: kind(*drawn))
 
 
@@ -106,4 +106,4 @@ drills: st.SearchStrategy[Drill] = made(
     lambda asked, told, faults, left: drill(*asked, *told, *faults, *left),
     intents, st.lists(job_events, max_size=15), kills, st.lists(found, max_size=4),
 )  # fmt: skip
-"""A whole drill of four jobs that were asked for: anything may have become of each."""
+"""A strategy for a drill with four submitted jobs, each with an arbitrary outcome."""

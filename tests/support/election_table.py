@@ -1,4 +1,4 @@
-"""The cases that both the Python election and the pod scripts must decide alike."""
+"""Test cases on which the Python election and the pod scripts must agree."""
 
 from sturdis.model.aof.election import Holding
 from sturdis.model.aof.stamp import Stamp
@@ -48,7 +48,7 @@ ELECTIONS = {
     "another deployment beside one whole": ((FOREIGN, of("1e3", WHOLE), EMPTY), 0, None),
     "three deployments": ((FOREIGN, of("1e3", WHOLE), of("1000", WHOLE)), 0, None),
 }
-"""Each member's holding, the last master, and the winner."""
+"""Each member's replication position, the last master, and the expected winner."""
 
 OLD = Stamp(5, 9, "aa")
 LATER, NEXT_TERM = Stamp(5, 10, "aa"), Stamp(6, 20, "bb", "aa", 9)
@@ -83,4 +83,4 @@ NAMED_MASTERS = {
     "the first decides a tie": ((None, (0, A), (0, C)), A),
     "none answers": ((None, None, None), None),
 }
-"""What each sentinel says (epoch and master; None: nothing), and the master that they name."""
+"""Each sentinel's (epoch, master) reply or None, and the expected master."""

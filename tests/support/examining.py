@@ -1,4 +1,4 @@
-"""What `doctor` finds wrong with a server, beside what this machine may have."""
+"""Helpers that run `doctor` and ignore findings caused by the test machine."""
 
 import asyncio
 import os
@@ -23,10 +23,10 @@ OF_THE_MACHINE = {
     "memory.overcommit",
     "metrics",
 }
-"""What this machine may really have while other tests run on it."""
+"""Findings that the test machine itself can cause while other tests are running."""
 
 SETTINGS = ("--maxmemory", "200mb", "--appendonly", "yes", "--timeout", "0")
-"""A server that lacks nothing."""
+"""Settings of a correctly configured server."""
 
 
 def examined(target: Server | str) -> Diagnoses:
@@ -50,7 +50,7 @@ def advised_commands(advice: str) -> list[str]:
 
 
 def type_commands(advice: str, folder: Path) -> None:
-    """Run each Sturdis command of some advice in a shell, and agree to what it asks."""
+    """Run each Sturdis command in the advice in a shell, confirming any prompts."""
     path = f"{preloaded.get_script_directory()}{os.pathsep}{os.environ['PATH']}"
     for command in (line for line in advised_commands(advice) if line.startswith("sturdis ")):
         asks = re.match(r"sturdis queues (retry|remove|promote|repair) ", command)

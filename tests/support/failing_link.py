@@ -30,8 +30,8 @@ local redis = setmetatable({call = call_, pcall = pcall_}, {__index = server})
 class FailingLink(Link):
     """A stand-in for a server that fails at one command of each script with jobs.
 
-    It is `refused`; or the script is `broken` off; or from there on the server is `full` as
-    Dragonfly 1.40 is, which judges each command by itself.
+    `fault` selects the failure: "refused" rejects the command, "broken" aborts the script, and
+    "full" rejects every later command that needs memory, as Dragonfly 1.40 does.
     """
 
     def __init__(self, port, fault, at):

@@ -22,7 +22,7 @@ class Group:
         return f"redis://{LOOPBACK}:{self.sentinel.port}"
 
     def fail_over(self, *, slow_ms: int = 0) -> None:
-        """Kill the master once the replica has its data, and return when that has taken over.
+        """Kill the master once the replica has caught up, and wait for the promotion.
 
         For `slow_ms`, the sentinel works and publishes, but answers no question.
         """
@@ -53,7 +53,7 @@ def replicated(folder: Path) -> Iterator[tuple[Server, Server]]:
 
 @contextlib.contextmanager
 def watched(folder: Path) -> Iterator[Group]:
-    """Run the same with a sentinel."""
+    """Run a master, its replica and a sentinel."""
     with replicated(folder) as (master, replica):
         conf = folder / "sentinel.conf"
         conf.write_text(

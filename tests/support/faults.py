@@ -1,4 +1,4 @@
-"""Faults that are brought about on a real server, each with the alerts that are to fire on it."""
+"""Faults to inject into a real server, and the alerts that each must trigger."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ def url_of(server: Server) -> str:
 
 
 async def add(server: Server, count: int, **options: int) -> list[BaseException | None]:
-    """Let BullMQ add jobs; give what it raised for each."""
+    """Add jobs with BullMQ, and return the exception or None for each."""
     queue = Queue(ODD, {"connection": url_of(server)})
     try:
         added = [queue.add("job", {"text": "x" * 1000}, options) for _ in range(count)]

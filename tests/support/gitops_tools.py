@@ -27,7 +27,7 @@ def helm(*words: str | Path) -> subprocess.CompletedProcess[str]:
 
 
 def composed(folder: Path) -> list[Any]:
-    """Give the objects that kustomize makes of a folder."""
+    """Return the objects that kustomize builds from a directory."""
     made = subprocess.run(
         [tiers.kubectl() or "kubectl", "kustomize", folder], capture_output=True, check=False
     )

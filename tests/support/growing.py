@@ -1,4 +1,4 @@
-"""A model of a cluster as far as growing touches it: requests that can be cut off, controllers."""
+"""A simulated cluster for volume expansion, with controllers and interruptible requests."""
 
 import copy
 import itertools
@@ -22,7 +22,7 @@ NEVER = 1_000_000
 
 
 class CutOffError(Exception):
-    """The run ends here: Ctrl-C, a connection that is gone, a machine that is off."""
+    """Simulates an interruption such as Ctrl-C, a lost connection or a power failure."""
 
 
 SMALL = Spec(storage=Storage(size="10Gi"))
@@ -38,18 +38,18 @@ def set_of(spec: Spec) -> Manifest:
 
 @dataclass
 class World:
-    """One claim, its set and its pod; a set's controller acts after every request."""
+    """A claim, its StatefulSet and its pod. The controller runs after every request."""
 
     spec: Spec
-    """What is deployed at first."""
+    """The initially deployed configuration."""
     capacity: str
-    """What the volume has at first."""
+    """The initial capacity of the volume."""
     storage_steps: int = 1
-    """Looks at the claim until the volume has what is asked for."""
+    """Number of polls before the volume reaches the requested size."""
     restarted: bool = False
     """Whether somebody has restarted the pod by an annotation of its template."""
     requests_left: int = NEVER
-    """A request costs two: the run may end before it is sent, and before its answer is read."""
+    """Each request counts twice, so a run can be interrupted before or after it is sent."""
     uids: Iterator[int] = field(default_factory=itertools.count)
     facts: Facts = field(init=False)
     made_from: Manifest = field(init=False)
@@ -140,7 +140,7 @@ class World:
         self.requests_left -= 1
 
     def _filled(self, manifest: Manifest) -> Manifest:
-        """Fill in as the API server does."""
+        """Add the fields that the API server would set."""
         made = copy.deepcopy(manifest)
         made["metadata"] |= {
             "uid": f"set-{next(self.uids)}",
@@ -163,7 +163,7 @@ class World:
         del self.facts.pod["metadata"]["ownerReferences"]
 
     def _reconcile(self) -> None:
-        """Do as a set's controller: take over the pod, and replace one of another template."""
+        """Simulate the controller: adopt the pod, and replace it if its template changed."""
         live, one = self.stateful_set, self.facts.pod
         if live is None or one is None or "deletionTimestamp" in live["metadata"]:
             return
@@ -183,13 +183,13 @@ class World:
 
 
 def _told(template: Manifest) -> Manifest:
-    """Give a template as a revision's hash sees it: what is null counts for nothing."""
+    """Drop null metadata from a template, as the revision hash does."""
     meta = {key: one for key, one in template["metadata"].items() if one is not None}
     return {"metadata": meta, "spec": template["spec"]}
 
 
 def decided(spec: Spec, facts: Facts, former: Manifest | Unseen | None = None) -> GrowPlan:
-    """Give what is done to bring a deployment to the size of a spec."""
+    """Return the plan that expands a deployment to the size in `spec`."""
     return plan.decide(spec, set_of(spec), facts, former)
 
 

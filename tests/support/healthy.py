@@ -16,7 +16,7 @@ QUEUES_OF_A_LOAD = 3
 
 
 def false_alarms(link, runs, folder, packages=PACKAGES):
-    """Return what `runs` checks and repairs have found beside the loads of healthy.mjs."""
+    """Check and repair `runs` times under the healthy.mjs load; return the problems found."""
     script, alarms = Path(__file__).with_suffix(".mjs"), []
     with contextlib.ExitStack() as stack:
         loads = []

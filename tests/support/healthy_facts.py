@@ -1,4 +1,4 @@
-"""What a healthy server looks like, and changes to it."""
+"""Facts of a healthy server, and helpers that vary them."""
 
 from typing import Any
 

@@ -12,10 +12,9 @@ from contextlib import contextmanager
 
 @contextmanager
 def answering(kind: str, body: bytes, status: int = 200, *, busy: str = "") -> Iterator[str]:
-    """Answer every request alike; give the address.
+    """Serve the same response to every request, and yield the server's URL.
 
-    Where `busy` is given, the first answer is that the client should try again after so many
-    seconds.
+    If `busy` is set, the first response is a 504 with `busy` as its Retry-After header.
     """
     first = [busy] if busy else []
 
@@ -33,7 +32,7 @@ def answering(kind: str, body: bytes, status: int = 200, *, busy: str = "") -> I
         do_GET = do_POST = do_PATCH = do_DELETE = answer  # noqa: N815
 
         def log_message(self, *_words: object) -> None:
-            """Say nothing."""
+            """Suppress request logging."""
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         thread = threading.Thread(target=server.serve_forever)

@@ -1,4 +1,4 @@
-"""What a healthy deployment looks like in a cluster, and changes to it."""
+"""Facts of a healthy Kubernetes deployment, and helpers that vary them."""
 
 import copy
 from collections.abc import Callable
@@ -81,7 +81,7 @@ def changed(manifest: Manifest, change: Callable[[Manifest], object]) -> Manifes
 
 
 def put(*path: str | int, value: Any) -> Callable[[Manifest], None]:
-    """Make a change: set what is at `path`."""
+    """Return a function that sets the value at `path` in a manifest."""
 
     def change(manifest: Manifest) -> None:
         inner: Any = manifest

@@ -37,13 +37,13 @@ INCIDENTS = {
     "deduplicated": ("deduplication.stale", "user1"),
     "displaced": ("jobs.displaced", "keyPrefix"),
 }
-"""By queue: the only diagnosis that it may get, and words of its evidence or cause."""
+"""Maps each queue to its only expected diagnosis and a phrase in the evidence or cause."""
 
 TYPED_FIRST = {"manual-limit", "same-id", "long-lock", "expiring", "deduplicated", "displaced"}
 """Queues whose advice has the command before the change to the application."""
 
 CHOICES = {"flows.stuck", "schedulers.dead"}
-"""Diagnoses whose commands are alternatives; the first is typed."""
+"""Diagnoses whose commands are alternatives, so only the first is run."""
 
 BACKLOGS = ("rate-limited", "few-workers", "capped-backlog")
 """Queues that start with 100 jobs, and get more than their workers can process."""

@@ -1,4 +1,4 @@
-"""A managed server with a running backup by exports and their journal."""
+"""A managed server with a running export-mode backup and change log."""
 
 import json
 import subprocess

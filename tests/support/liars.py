@@ -1,4 +1,4 @@
-"""Servers that lie, or never end: each answers the handshake, and all else as it likes."""
+"""Fake servers that complete the handshake and then send invalid or endless replies."""
 
 import contextlib
 import socket
@@ -59,7 +59,7 @@ class _Server(socketserver.ThreadingTCPServer):
 
 @contextlib.contextmanager
 def lying(answer: Answer) -> Iterator[str]:
-    """Give the address of a server that answers so until the block ends."""
+    """Run a server that replies with the given function, and yield its URL."""
     with _Server(("127.0.0.1", 0), _Liar) as server:
         server.answer = answer
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()

@@ -56,7 +56,7 @@ def events_in(folder: Path, kind: type[Event]) -> int:
 
 
 def unpromised(folder: Path) -> list[Event]:
-    """Give the adds that were refused, or have no answer, with their reasons."""
+    """Return the events for job adds that were rejected or got no reply."""
     return [event for event in log.read(folder) if isinstance(event, InDoubt | Rejected)]
 
 
@@ -66,7 +66,7 @@ def wait_for_events(folder: Path, kind: type[Event], count: int) -> None:
 
 
 def drain(address: Address) -> None:
-    """Return when no job of the load is still to be done."""
+    """Wait until the load has no pending jobs."""
     with Link(address) as link:
         try:
             wait_until(lambda: survey.pending(link, "bull", QUEUES) == 0, "the queues are empty")

@@ -25,7 +25,7 @@ GRACE = ("--grace", "3")
 
 
 class Service(TcpProxy):
-    """An address whose server can be changed, as a Service of Kubernetes has."""
+    """A proxy with a switchable backend, like a Kubernetes Service."""
 
     def __init__(self, server: Server) -> None:
         super().__init__(server.port)
@@ -67,7 +67,7 @@ def url(server: Server) -> str:
 def migrate(
     old: Server, new: Server, *options: str, user: str = ""
 ) -> subprocess.CompletedProcess[str]:
-    """Run the command; `user` is that of the old server."""
+    """Run `sturdis migrate`, logging in to the old server as `user`."""
     source = url(old).replace("//", f"//{user}@") if user else url(old)
     return sturdis("migrate", "--from", source, "--to", url(new), "--yes", *GRACE, *options)
 

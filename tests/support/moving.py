@@ -1,4 +1,4 @@
-"""A model of two servers and their clients: requests that can be cut off, servers that restart."""
+"""A simulation of two servers and their clients, with interruptions and restarts."""
 
 import functools
 from collections.abc import Callable
@@ -14,12 +14,12 @@ NOTE = Note("one", "redis://old", "redis://new", begun=0)
 
 
 class CutOffError(Exception):
-    """The run ends here: it was killed, or its machine is off."""
+    """Simulates the migration being killed, or its machine losing power."""
 
 
 @dataclass
 class Server:
-    """A server: its writes in order, and whom it follows."""
+    """A simulated server with its ordered writes and replication role."""
 
     writes: list[int] = field(default_factory=list)
     role: Role = Role.PRIMARY
@@ -42,11 +42,11 @@ class World:
     loads: bool = True
     """Whether one server can replicate the other."""
     requests_left: int = NEVER
-    """A request costs two: the run may end before it is sent, and before its answer is read."""
+    """Each request counts twice, so a run can be interrupted before or after it is sent."""
     acknowledged: list[int] = field(default_factory=lambda: [0])
     steps: list[Step] = field(default_factory=list)
     strays: int = 0
-    """Jobs of which the run said that only the server that clients had left has them."""
+    """Number of jobs reported to exist only on the server that the clients have left."""
 
     def of(self, side: Side) -> Server:
         return self.source if side is Side.SOURCE else self.target
@@ -74,7 +74,7 @@ class World:
         }[step.act](step.on)
 
     def run(self, goal: Goal, requests: int = NEVER) -> bool:
-        """Run until the goal is reached; return whether it was before the requests ended."""
+        """Run toward the goal, and return whether it was reached within the request limit."""
         self.requests_left, self.steps, self.sent_to = requests, [], None
         try:
             while step := plan.next_step(goal, seen := self.look()):

@@ -28,11 +28,11 @@ STURDIS = "node_modules/.bin/sturdis"
 NONE_LEFT = "while ps | grep -q '[v]alkey-server\\|[s]tart.py'; do sleep 0.1; done; echo none left"
 USER = "1000"
 TOOLS = ("cat", "env", "grep", "head", "kill", "ls", "mkdir", "ps", "rm", "sed", "sh", "sleep")
-"""What busybox is in the root."""
+"""The commands that busybox provides in the sandbox."""
 
 
 def description(name, url):
-    """Return what a registry says of a package. One that was not built has no archive."""
+    """Return a package's registry metadata. Packages that were not built have no tarball."""
     archive = PUBLISHED / f"{name}-{__version__}.tgz"
     dist = {"tarball": f"{url}/archives/{archive.name}"}
     if archive.exists():
@@ -70,7 +70,7 @@ class Project:
 
     folder: Path
     asked: list[str]
-    """What npm asked the registry for."""
+    """The paths that npm requested from the registry."""
 
     def command(self, script, *more):
         """Return the command that runs bash as an ordinary user, beside Node and busybox."""

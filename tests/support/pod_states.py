@@ -15,7 +15,7 @@ def container(name: str = "redis", **status: Any) -> dict[str, Any]:
 
 
 def scene(*containers: dict[str, Any], **other: Any) -> DeploymentState:
-    """Give a pod that a set has made and a node has, with these containers."""
+    """Return a deployment state whose scheduled pod has the given container statuses."""
     found = pod(SPEC, ready=False)
     found["status"]["containerStatuses"] = list(containers)
     stateful_set = {

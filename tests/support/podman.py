@@ -82,7 +82,7 @@ def _archive(image: images.Image) -> Path:
 
 @contextlib.contextmanager
 def engine(project: Path, names: Collection[str]) -> Iterator[Host]:
-    """Give a host with the named test images; its processes and mounts end with the block."""
+    """Yield a host with the given test images, then clean up its processes and mounts."""
     alone = ["unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc", "sh", "-c"]
     prepare = "ip link set lo up && mount -t tmpfs none /run && echo up && read -r end"
     with (

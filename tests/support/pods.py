@@ -95,7 +95,7 @@ class Pod:
         return self._shell.run(self.folder / "etc" / script, environ=self._environ)
 
     def call(self, *words: str | int, port: int = 0) -> replies.Reply:
-        """Return the server's reply; None: there is none."""
+        """Return the server's reply, or None if it does not respond."""
         at = Address(self.host, port or self.port, username="sturdis", password=PASSWORD)
         with contextlib.suppress(SturdisError), Link(at, reply_seconds=60) as link:
             return link.call(*words)
@@ -122,7 +122,7 @@ def running_pods(spec: Spec, folder: Path) -> Iterator[list[Pod]]:
 
 
 def settled(pods):
-    """Return the master, once both replicas may be promoted and all sentinels are patient."""
+    """Return the master once both replicas are promotable and sentinel timeouts are reset."""
     found = []
 
     def is_settled():

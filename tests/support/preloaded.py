@@ -1,4 +1,4 @@
-"""`sturdis` without the start of an interpreter: a process that has it loaded forks for each call.
+"""Runs `sturdis` quickly by forking a process that has already imported it.
 
 A call costs 20 to 70 ms of CPU in place of 60 to 500. It is a process of its own with its own
 environment, folder and files, as on a command line; `running.STURDIS` is the real one.
@@ -28,22 +28,22 @@ from tests.support.preloaded_client import NUMBER_BYTES, SOCKET, STURDIS, receiv
 ROOT = Path(__file__).parents[2]
 
 LIBRARIES = ("bullmq", "jsonschema_rs", "prometheus_client.parser", "redis.exceptions")
-"""What functions of `sturdis` import when they are called."""
+"""Libraries that `sturdis` imports lazily."""
 
 CACHED = (
     "sturdis.drill.scenario_files:shipped",
     "sturdis.access.local.process:_parent_death_prefix",
     "sturdis.model.spec.environments:whole",
 )
-"""Functions that work only at their first call."""
+"""Cached functions to call once before forking."""
 
 OWN_PROGRAMS = ("__main__", "pod_load", "python_bullmq")
 
 
 class Process:
-    """A running command line, without input. It has the part of `Popen` that tests need.
+    """A running command without stdin, with the subset of `Popen` that tests need.
 
-    `program` is what it begins with: a function that ends by `SystemExit`, or returns.
+    `program` is the entry point: a function that returns or raises `SystemExit`.
     """
 
     def __init__(
@@ -94,7 +94,7 @@ class Process:
             os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """End it as `kill -9` does."""
+        """Send SIGKILL to the process."""
         self.send_signal(signal.SIGKILL)
 
 
@@ -132,7 +132,7 @@ def text_of(file: IO[bytes]) -> str:
 
 @contextlib.contextmanager
 def serving() -> Iterator[None]:
-    """Run the process that forks, for this process and for those that it starts meanwhile."""
+    """Run the fork server for this process and its subprocesses."""
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as folder,  # the path of a socket must be short
         socket.create_server(f"{folder}/socket", family=socket.AF_UNIX) as listener,
@@ -179,7 +179,7 @@ def _load() -> None:
 
 
 def _serve(listener: socket.socket) -> str:
-    """Fork for each call until the input is closed; in its process, return its program."""
+    """Fork for each call until stdin closes. In the child, return the entry point."""
     links: dict[int, socket.socket] = {}
     woken, waking = socket.socketpair()
     waking.settimeout(0)
@@ -197,7 +197,7 @@ def _serve(listener: socket.socket) -> str:
         files = socket.recv_fds(link, 1, 3)[1]
         with link.makefile() as sent:
             call = sent.readline()
-        if not call.endswith("\n"):  # who called is gone
+        if not call.endswith("\n"):  # the caller has exited
             link.close()
             continue
         pid = os.fork()
@@ -207,7 +207,7 @@ def _serve(listener: socket.socket) -> str:
             for other in (listener, woken, waking, link, *links.values()):
                 other.close()
             return _become(json.loads(call), files)
-        for number in files:  # who reads a pipe sees its end when the call has ended
+        for number in files:  # so that pipe readers get EOF when the child exits
             os.close(number)
         links[pid] = link
         _answer(link, pid)
@@ -222,7 +222,7 @@ def _report_ends(links: dict[int, socket.socket]) -> None:
 
 
 def _answer(link: socket.socket, number: int) -> None:
-    with contextlib.suppress(BrokenPipeError):  # who called is gone
+    with contextlib.suppress(BrokenPipeError):  # the caller has exited
         link.sendall(number.to_bytes(NUMBER_BYTES, signed=True))
 
 
@@ -239,7 +239,7 @@ def _become(call: dict[str, Any], files: list[int]) -> str:
 
 
 def _run(program: Callable[[], None]) -> NoReturn:
-    """Run it, and end without taking all modules apart, which costs more than most calls."""
+    """Run the entry point and exit, skipping the slow interpreter shutdown."""
     status = 0
     try:
         program()

@@ -1,4 +1,4 @@
-"""Rules in Prometheus' own hands: read by promtool, and run on series of values."""
+"""Validates Prometheus rules and evaluates them on time series with promtool."""
 
 import json
 import re
@@ -25,7 +25,7 @@ def run(*arguments: str, folder: Path) -> subprocess.CompletedProcess[str]:
 
 
 def check(rules: Sequence[Mapping[str, Any]], folder: Path) -> str:
-    """Have rules read; give what is wrong with them, "" when nothing is."""
+    """Lint rules, and return the errors or an empty string."""
     write(folder / "rules.json", {"groups": [{"name": "test", "rules": rules}]})
     checked = run("check", "rules", "--lint=all", "--lint-fatal", "rules.json", folder=folder)
     return "" if checked.returncode == 0 else checked.stdout + checked.stderr
@@ -33,7 +33,7 @@ def check(rules: Sequence[Mapping[str, Any]], folder: Path) -> str:
 
 @dataclass(frozen=True)
 class Trial:
-    """Series, and the alerts that fire on them at a minute, each with its labels; no other does."""
+    """Input series, and the exact alerts and labels expected at a given minute."""
 
     series: Mapping[str, str]
     minute: int
@@ -41,7 +41,7 @@ class Trial:
     name: str = ""
 
     def as_test(self) -> dict[str, Any]:
-        """Return it as promtool reads it."""
+        """Return the test case in promtool's format."""
         expected = [
             {"labels": labelled("", {"alertname": name, **labels}), "value": 1}
             for name, labels in self.alerts.items()
@@ -74,7 +74,7 @@ def _problem(trials: Sequence[Trial], folder: Path) -> str:
 
 
 def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
-    """Give series the labels that the deployment's target, or the kubelet's, has."""
+    """Add the labels of the deployment's or the kubelet's scrape target to each series."""
     target = {"namespace": spec.namespace, "job": spec.name, "instance": metadata.pod_name(spec)}
     claim = {
         "namespace": spec.namespace,
@@ -88,7 +88,7 @@ def of_deployment(spec: Spec, series: Mapping[str, str]) -> dict[str, str]:
 
 
 def labelled(series: str, labels: Mapping[str, str]) -> str:
-    """Add labels to a series' own; of one that it has already, its own stays."""
+    """Add labels to a series without overwriting existing ones."""
     name, _brace, own = series.partition("{")
     own = own.removesuffix("}")
     kept = set(re.findall(r'(\w+)="', own))

@@ -34,7 +34,7 @@ INFO: Mapping[str, Mapping[str, str | None]] = {
     | {"total_data_size": "2048", "max_data_size": "268435456"},
     **dict.fromkeys(("memorystore", "aiven", "digitalocean"), NO_FILE),
 }
-"""The fields that differ from those of a stock server, if well configured; None: it is missing."""
+"""INFO fields that differ from a well-configured stock server. None removes a field."""
 
 ONLY_FIELDS: Mapping[str, tuple[str, ...]] = {
     "upstash": (
@@ -73,7 +73,7 @@ class StandIn(socketserver.ThreadingTCPServer):
         """Whether CONFIG GET of any other setting gets an empty reply, and not an error."""
         self.wants_keys = False
         self.answers_only: Sequence[str] | None = None
-        """The commands that are left once the quota is used up; None: it is not."""
+        """The commands still allowed after the quota is used up, or None if quota remains."""
         self.commands: list[str] = []
 
     @property
@@ -81,7 +81,7 @@ class StandIn(socketserver.ThreadingTCPServer):
         return f"redis://{LOOPBACK}:{self.server_address[1]}"
 
     def refusal(self, words: Sequence[bytes]) -> str | None:
-        """Return the error with which the provider answers a command; None: it runs it."""
+        """Return the provider's error for a command, or None if the command is allowed."""
         name, *rest = (word.decode(errors="replace").lower() for word in words[:3])
         self.commands.append(name)
         if self.answers_only is not None and name not in self.answers_only:

@@ -1,4 +1,4 @@
-"""What PromQL asks for, as far as the queries of ours are written."""
+"""Extracts metric selectors from the subset of PromQL that Sturdis uses."""
 
 import re
 from collections.abc import Iterable
@@ -7,12 +7,12 @@ _SELECTOR = re.compile(r"([a-z_]+)\{((?:[^\"{}]|\"(?:[^\"\\]|\\.)*\")*)\}")
 
 
 def selectors(query: str) -> list[tuple[str, str]]:
-    """Give each metric with its matchers."""
+    """Return each metric in a query with its label matchers."""
     return _SELECTOR.findall(query)
 
 
 def metrics(*queries: str) -> set[str]:
-    """Name the metrics that queries ask for."""
+    """Return the names of the metrics that the queries use."""
     return set(_names(queries))
 
 

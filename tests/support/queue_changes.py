@@ -22,7 +22,7 @@ QUEUE = Queue("bull", "mails")
 
 
 def state(link: Link, queue: Queue) -> dict[str, Any]:
-    """Return all keys of a queue without what depends on the moment."""
+    """Return all keys of a queue, without time-dependent values."""
     found = {}
     for key in texts(link.call("KEYS", queue.key("*"))):
         kind = link.call("TYPE", key)
@@ -42,7 +42,7 @@ def state(link: Link, queue: Queue) -> dict[str, Any]:
             entries = link.call("XRANGE", key, "-", "+")
             assert isinstance(entries, tuple)
             events = [texts(fields) for _id, fields in entries]
-            value = [one for one in events if "delay" not in one]  # which has a time
+            value = [one for one in events if "delay" not in one]  # these contain a timestamp
         else:
             value = texts((link.call("GET", key),)) or sorted(texts(link.call("SMEMBERS", key)))
         found[part] = value
@@ -50,7 +50,7 @@ def state(link: Link, queue: Queue) -> dict[str, Any]:
 
 
 def _alike(value: Any, queue: Queue) -> Any:
-    """Return a value with the same name of the queue in both, and no time in Bull's options."""
+    """Replace the queue name and the timestamp in Bull's options with placeholders."""
     text = repr(value).replace(queue.name, "QUEUE")
     return ast.literal_eval(re.sub(r'"timestamp":\d+', '"timestamp":0', text))
 

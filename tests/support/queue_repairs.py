@@ -16,7 +16,7 @@ from tests.support.running import sturdis
 from tests.support.servers import LOOPBACK
 
 QUICK = check.Budget(settle_seconds=0)
-"""Nothing moves in most of these tests."""
+"""No settling time is needed, because the queues are idle in most of these tests."""
 
 EVERYTHING = Choices("requeue", "release", "restart", "move")
 
@@ -50,7 +50,7 @@ def undo(link, path):
 
 
 def add(link, job, state="wait", base="bull:q", **fields):
-    """Write a job as BullMQ 6 does; without a state, as it leaks one."""
+    """Write a job as BullMQ 6 does. With no state, write it as a leaked job."""
     link.call("HSET", f"{base}:meta", "version", "bullmq:6.3.0", "opts.maxLenEvents", 10_000)
     link.call("SET", f"{base}:id", 100_000)
     options = json.dumps({} if str(job).isdigit() else {"jobId": job})

@@ -29,7 +29,7 @@ COUNTS = {
     "bullmq6-priority": {"prioritized": 1},
     "bullmq6-waiting": {"waiting": 1},
 }
-"""By the name of a queue its jobs, as the release that wrote it counts them."""
+"""Job counts by queue name, as reported by the library version that wrote the queue."""
 
 CACHE = 100_000
 

@@ -48,7 +48,7 @@ class Pod:
 
     @contextlib.contextmanager
     def archived(self, **options: Any) -> Iterator[queue.SimpleQueue[Notice]]:
-        """Archive it until the block ends."""
+        """Back up the server for the duration of the block."""
         password = self.environ.get("STURDIS_PASSWORD")
         user = "sturdis@" if password else ""
         target = TargetRequest(f"redis://{user}{LOOPBACK}:{self.port}", password)
@@ -66,7 +66,7 @@ class Pod:
             run.join()
 
     def start_restoring(self, *words: str) -> subprocess.Popen[str]:
-        """Start what runs before the server, or beside it."""
+        """Start the restore script, which runs before or alongside the server."""
         write_script(self.folder, self.spec, self.port)
         paths = ScriptPaths(
             str(self.folder / "data"), str(self.folder / "redis.conf"),
@@ -78,7 +78,7 @@ class Pod:
         return self.shell.start(script, *words, environ=self.environ)
 
     def restore(self, *words: str) -> str:
-        """Run it to its end."""
+        """Run the restore script to completion and return its output."""
         with self.start_restoring(*words) as process:
             out, err = process.communicate()
             assert process.returncode == 0, out + err

@@ -10,7 +10,7 @@ AOF = ("--appendonly", "yes", "--appendfsync", "no")
 
 
 def rewrite(server: Server, *, killed: bool = False) -> None:
-    """Rewrite the append-only file; the child that does it ends, or is killed."""
+    """Rewrite the AOF and wait for the child process, optionally killing it."""
     server.call("CONFIG", "SET", "rdb-key-save-delay", 10_000_000 if killed else 0)
     server.call("BGREWRITEAOF")
     if killed:

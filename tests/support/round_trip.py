@@ -1,4 +1,4 @@
-"""Generated programs run under a backup, meet an accident, and are compared after its undo."""
+"""Runs generated workloads under a backup, deletes their data, and checks the restore."""
 
 import json
 import re
@@ -24,10 +24,10 @@ from tests.support.clusters import clustered
 from tests.support.servers import LOOPBACK, TcpProxy, start_server, wait_until
 
 BEFORE_BACKUP, STEPS, ACT = 10, 40, 10
-"""The backup catches up after each act of so many steps."""
+"""The backup catches up after every `ACT` steps."""
 
 OF_SOME_JOBS = ("obliterate", "drain", "eviction")
-"""The accidents that the application causes. A parent can survive them."""
+"""Deletions caused by the application. A parent job can survive them."""
 
 NEW_IN_6_2 = ("COPY", "GETDEL", "HRANDFIELD", "LMOVE", "SMISMEMBER", "ZMSCORE", "ZRANDMEMBER")
 
@@ -55,7 +55,7 @@ class Trial:
 
 @dataclass(frozen=True)
 class Program:
-    """Some steps of a seed."""
+    """A random seed and the subset of its steps to run."""
 
     seed: int
     steps: tuple[int, ...] = tuple(range(STEPS))
@@ -63,7 +63,7 @@ class Program:
 
 @dataclass(frozen=True)
 class Failure:
-    """A program that has not come back as it was."""
+    """A program whose queues differ after the restore."""
 
     program: Program
     calls: list[str]
@@ -77,7 +77,7 @@ class Failure:
 
 
 def documented_limits(trial):
-    """Return what the manual says cannot come back in a trial, and so no program does."""
+    """Return the documented restore limitations that a trial's programs must avoid."""
     manual = (tiers.ROOT / "docs/backup-reference.md").read_text()
     items = manual.partition("### What cannot come back")[2].partition("###")[0].split("\n- ")
     limits = []
@@ -145,13 +145,13 @@ class Site:
         yield
 
     def catch_up(self):
-        """Wait until the backup has all that has happened."""
+        """Wait until the backup is up to date."""
 
     def notice(self):
-        """Wait until the backup has seen the accident."""
+        """Wait until the backup has detected the data loss."""
 
     def undo(self):
-        """Undo every accident."""
+        """Restore all lost jobs."""
 
 
 class Export(Site):
@@ -186,7 +186,7 @@ class Stream(Archive):
 
 
 class Journal(Archive):
-    """It exports only when told to, since an export would mend what the journal has missed."""
+    """Exports only on request, because an export would hide gaps in the change log."""
 
     newest = None
 
@@ -253,7 +253,7 @@ def cause_accident(site, app):
 
 
 def play(site, app):
-    """Play the programs, and yield their queues before each accident and after its undo."""
+    """Run the programs, and yield their queues before each loss and after its restore."""
     trial = site.trial
     limits = documented_limits(trial)
 

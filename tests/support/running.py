@@ -1,4 +1,4 @@
-"""`sturdis` as its users run it: a process of its own, on servers of its own."""
+"""Runs `sturdis` in a separate process, as users do."""
 
 import contextlib
 import json
@@ -27,7 +27,7 @@ STURDIS = (sys.executable, "-m", "sturdis")
 SERVERS = tuple(
     pytest.param(row.server, id=str(row), marks=pytest.mark.tier(row.tier)) for row in matrix.ROWS
 )
-"""What `--server` is given in tests that run on every server of the matrix."""
+"""`--server` values for tests that run on every server in the matrix."""
 
 
 def sturdis(
@@ -57,7 +57,7 @@ def with_preloaded_sturdis() -> dict[str, str]:
 
 
 def type_line(line: str) -> str:
-    """Type a command as it was printed, without the explanation behind it; return its output."""
+    """Run a printed command without its trailing explanation, and return the output."""
     typed = ["sh", "-c", line.strip().partition("    ")[0]]
     return subprocess.run(
         typed, check=True, stdout=subprocess.PIPE, text=True, env=with_preloaded_sturdis()
@@ -65,7 +65,7 @@ def type_line(line: str) -> str:
 
 
 def sturdis_of_an_ordinary_user(*arguments: str) -> subprocess.CompletedProcess[str]:
-    """Run one command without root's powers, whoever runs the tests."""
+    """Run a command without root capabilities, even if the tests run as root."""
     drop = ("setpriv", "--bounding-set=-all", "--inh-caps=-all") if os.geteuid() == 0 else ()
     command = [*drop, *STURDIS, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False)
@@ -73,14 +73,14 @@ def sturdis_of_an_ordinary_user(*arguments: str) -> subprocess.CompletedProcess[
 
 @dataclass(frozen=True)
 class Up:
-    """A running `sturdis up`, and what it said when it was ready."""
+    """A running `sturdis up` process and its ready event."""
 
     process: preloaded.Process
     output: IO[str]
     errors: IO[bytes]
     ready: dict[str, Any] = field(default_factory=dict)
     before: list[dict[str, Any]] = field(default_factory=list)
-    """What it told before it was ready."""
+    """Events emitted before the ready event."""
 
     @property
     def url(self) -> str:
@@ -95,7 +95,7 @@ class Up:
         return {name: value for name, colon, value in lines if colon}
 
     def next_event(self, *kinds: str) -> dict[str, Any]:
-        """Wait for the next thing told, or for the next of these kinds."""
+        """Wait for the next event, optionally of one of the given kinds."""
         while line := self.output.readline():
             event: dict[str, Any] = json.loads(line)
             if not kinds or event["event"] in kinds:
@@ -103,14 +103,14 @@ class Up:
         raise AssertionError(preloaded.text_of(self.errors))
 
     def stop(self, number: signal.Signals = signal.SIGINT) -> int:
-        """Ask it to stop, as Ctrl-C does, and give its exit status."""
+        """Send a stop signal (SIGINT by default) and return the exit code."""
         self.process.send_signal(number)
         return self.process.wait()
 
     def cli(self, *words: str) -> str:
-        """Send a command to it and give the reply as `sturdis cli` prints it into a pipe.
+        """Send a command, and return the reply as `sturdis cli` would print it to a pipe.
 
-        Asked from this process: a start of Python for each would cost more than the rest.
+        The command is sent from this process to avoid starting Python each time.
         """
         with Link(address.parse(self.url)) as link:
             reply = link.call(*words)
@@ -153,9 +153,9 @@ def commands_in(advice: str) -> list[str]:
 
 
 def error_code(answer: subprocess.CompletedProcess[str]) -> str:
-    """Give the code of the error that a command ended with; it has said why and what to do.
+    """Return a failed command's error code, asserting that it printed a reason and a fix.
 
-    Warnings may stand before it, and on a slow machine what it waits for.
+    Warnings and progress messages before the error are ignored.
     """
     before = ("sturdis: loading", "Server: ")
     lines = re.sub(r"(?m)^warning: .*\n(?:  .*\n)*", "", answer.stderr).splitlines()

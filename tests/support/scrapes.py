@@ -28,15 +28,15 @@ class Scraped:
     values: Mapping[tuple[str, Labels], float]
 
     def labelled(self, name: str) -> set[Labels]:
-        """Give the sets of labels that a name comes with."""
+        """Return all label sets of a metric."""
         return {labels for one, labels in self.values if one == name}
 
     def value(self, name: str, **labels: str) -> float:
-        """Give one value."""
+        """Return the value of the sample with this name and these labels."""
         return self.values[name, frozenset(labels.items())]
 
     def states(self, **queue: str) -> dict[str, float]:
-        """Give the number of jobs of a queue by state."""
+        """Return a queue's job counts by state."""
         found = ((dict(labels), value) for (name, labels), value in self.values.items()
                  if name == "bullmq_job_count")  # fmt: skip
         return {

@@ -11,7 +11,7 @@ CHANGES = [
     "open", "os.rename", "os.remove", "os.mkdir", "os.rmdir", "os.truncate", "os.link",
     "os.symlink", "os.chmod",
 ]  # fmt: skip
-"""What Python tells of before the system is called: each call that changes what a folder holds."""
+"""Audit events that Python raises before each call that modifies a directory."""
 
 
 def main() -> None:

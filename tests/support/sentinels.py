@@ -1,4 +1,4 @@
-"""`sturdis up` with several servers, and what its servers say."""
+"""Runs and queries a local Sentinel deployment."""
 
 import contextlib
 import os
@@ -17,13 +17,13 @@ from tests.support.servers import LOOPBACK, Server, answers, wait_until
 
 
 class Deployment:
-    """A running deployment; `master` is the address of its master as `up` said it last."""
+    """A running deployment. `master` is the most recently reported master address."""
 
     def __init__(self, up: Up, data: Path) -> None:
         self.up = up
         self.data = data
         self.environ = {**os.environ}
-        """What commands need to find it: a later test has another home."""
+        """The environment needed to find the deployment, since later tests change HOME."""
         self.password = (data / "password").read_text().strip()
         self.master = self.with_password(Address(LOOPBACK, up.ready["port"]))
 
@@ -96,4 +96,4 @@ local runs, stop = redis.call('INCR', KEYS[1]), now() + ARGV[1]
 while now() < stop do for _ = 1, 1e5 do end end
 return runs
 """
-"""Counts its runs, and then uses so many seconds of processor time; TIME may stand still in it."""
+"""Counts its runs, then spins for ARGV[1] CPU seconds, as TIME may be frozen in scripts."""

@@ -1,4 +1,4 @@
-"""Real servers to kill and to fail over, and a proxy that moves between them as a Service does."""
+"""Real servers for tests, and a TCP proxy that can switch between them."""
 
 import contextlib
 import socket
@@ -25,7 +25,7 @@ LONGEST_REST_SECONDS = 1.0
 FROZEN_SECONDS = 5.0
 
 PATIENCE = 300.0
-"""Seconds after which what is waited for is taken to hang: the machine may be busy."""
+"""How long to wait before assuming a hang. Generous, because the machine may be busy."""
 
 
 def wait_until(
@@ -35,7 +35,7 @@ def wait_until(
     seconds: float = PATIENCE,
     every: float | None = None,
 ) -> None:
-    """Return as soon as `holds()` is true; for what tells nobody when it comes, and is asked again.
+    """Poll a condition until it is true.
 
     Raises:
         AssertionError: It was not within `seconds`; `what` names it.
@@ -48,7 +48,7 @@ def wait_until(
             return
         now = time.monotonic()
         assert now < deadline, f"not within {seconds:.0f}s: {what}"
-        # A busy machine is not kept busy by questions: a costly one is asked less often.
+        # Poll expensive conditions less often, to avoid overloading a busy machine.
         time.sleep(max(pause, min(2 * (now - asked), LONGEST_REST_SECONDS)))
         if every is None:
             pause = min(pause * 1.1, LONGEST_POLL_SECONDS)
@@ -56,31 +56,31 @@ def wait_until(
 
 @dataclass(frozen=True)
 class Server:
-    """A server of its own, without Sturdis."""
+    """A server process that is not managed by Sturdis."""
 
     port: int
     process: subprocess.Popen[bytes]
     has_append_only_file: bool = False
 
     def call(self, *words: str | bytes | int) -> Reply:
-        """Send one command and give its reply."""
+        """Send one command and return its reply."""
         (reply,) = self.call_all([words])
         return reply
 
     def call_all(self, commands: Iterable[Command]) -> tuple[Reply, ...]:
-        """Send many commands and give their replies, which must be small."""
+        """Pipeline commands and return their replies, which must be small."""
         with Link(Address(LOOPBACK, self.port), reply_seconds=PATIENCE) as link:
             return link.call_all([*commands])
 
     def info(self, section: str) -> dict[str, str]:
-        """Give one section of INFO."""
+        """Return the fields of one INFO section."""
         text = self.call("INFO", section)
         assert isinstance(text, bytes)
         lines = (line.partition(":") for line in text.decode().splitlines())
         return {name: value for name, colon, value in lines if colon}
 
     def kill(self) -> None:
-        """End it as `kill -9` does, and return when it is gone."""
+        """Kill the server with SIGKILL and wait for it to exit."""
         self.finish_writing()
         self.process.kill()
         self.process.wait()
@@ -166,7 +166,7 @@ def answers(port: int, process: subprocess.Popen[Any], ready: str) -> bool:
 
 
 class TcpProxy(socketserver.ThreadingTCPServer):
-    """Forwards each new connection to `target`; those that stand are left where they are."""
+    """Forwards each new connection to `target`. Existing connections are unaffected."""
 
     daemon_threads = True
 

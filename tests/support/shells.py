@@ -1,4 +1,4 @@
-"""The scripts of a pod, run by the shells and with the tools of the images that they are for."""
+"""Runs pod scripts with the shells and tools of their container images."""
 
 import os
 import shutil
@@ -20,13 +20,13 @@ TOOLS = (
 docs/decisions/persistence.md#start-script."""
 
 TOOLS_OF_SEVERAL = ("cat", "cp", "cut", "date", "ln", "sort")
-"""Those that the scripts of one of several servers use too."""
+"""Additional tools used by the scripts of a Sentinel deployment."""
 
 SHELLS = (
     pytest.param("dash", marks=pytest.mark.tier("dash")),
     pytest.param("busybox", marks=pytest.mark.tier("busybox")),
 )
-"""The shells of the images: Debian's has coreutils beside it, Alpine's is one with its tools."""
+"""The images' shells: dash with coreutils on Debian, and busybox on Alpine."""
 
 IMAGES = tuple(
     pytest.param(
@@ -60,7 +60,7 @@ class Shell:
     def run(
         self, script: Path, *words: str, environ: Mapping[str, str] | None = None
     ) -> subprocess.CompletedProcess[str]:
-        """Run one to its end."""
+        """Run a script to completion."""
         with self.start(script, *words, environ=environ) as process:
             out, err = process.communicate()
             return subprocess.CompletedProcess(process.args, process.returncode, out, err)

@@ -1,4 +1,4 @@
-"""What a doctor sees of a healthy deployment, and changes to it."""
+"""Facts of a healthy deployment for `doctor` tests, and helpers that vary them."""
 
 import copy
 from datetime import UTC, datetime

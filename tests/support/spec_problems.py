@@ -1,4 +1,4 @@
-"""What is told of a spec that is refused."""
+"""Collects the validation errors of an invalid config file."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from sturdis.model.spec import file
 
 
 def problems(text: str) -> str:
-    """Give the problems of `text`, one a line."""
+    """Return the validation errors for `text`, one per line."""
     with pytest.raises(SpecError) as refusal:
         file.parse(text, source="x.yaml")
     assert refusal.value.code == "spec.invalid"

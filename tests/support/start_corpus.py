@@ -1,4 +1,4 @@
-"""Data folders, and what is to be done about each before a start: by model/aof and in the pod."""
+"""Data directories and their expected startup handling, for model/aof and the pod script."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -41,14 +41,14 @@ WHOLE = STAMP + SET + BINARY + TRANSACTION + command(b"multi") + SET + command(b
 
 @dataclass(frozen=True)
 class Case:
-    """A folder, and what becomes of it."""
+    """A data directory and the expected result of the startup check."""
 
     name: str
     files: Files
     after: Files | None = None
-    """The folder when the server starts; None: the start is refused, and it is as it was."""
+    """The files at server startup, or None if startup is refused and nothing changes."""
     code: str = ""
-    """Of that refusal."""
+    """The error code, if startup is refused."""
 
     def __str__(self) -> str:
         return self.name
@@ -106,7 +106,7 @@ PATHS = {
 
 
 def standing(names: str, *entries: str, empty: str = "") -> dict[str, bytes]:
-    """Give a folder of these files, led by a manifest of `entries`."""
+    """Return a directory with the named files and a manifest of `entries`."""
     contents = {"b": READ_BY_ALL, "i": SET}
     files = {PATHS[name]: contents[name[0]] for name in names.split()}
     return {MANIFEST: of(*entries)} | files | {PATHS[name]: b"" for name in empty.split()}
@@ -255,7 +255,7 @@ INCONSISTENT = [
         ("increment-twice", standing("b1 i1", "b1", "i1", "i1=2", empty="i2")),
     )
 ]  # fmt: skip
-"""Manifests that a server reads, and loses data by."""
+"""Manifests that a server accepts, but that cause data loss."""
 
 CONSISTENT = [
     fine(name, files)
@@ -280,7 +280,7 @@ SELECT = command(b"SELECT", b"0")
 
 
 def of_redis_6(tail: bytes = b"") -> dict[str, bytes]:
-    """Give the folder that is made of the one file of Redis 6: an RDB, and commands behind it."""
+    """Return a directory upgraded from a Redis 6 AOF: an RDB followed by commands."""
     return {MANIFEST: OTHER_BASE, OF_REDIS_6: READ_BY_ALL + SELECT + SET + tail}
 
 
@@ -295,7 +295,7 @@ def with_base(content: bytes, name: str = BASE) -> dict[str, bytes]:
 
 
 def forged(content: bytes) -> bytes:
-    """Give a base that seems to end as an RDB does, with its checksum."""
+    """Append a fake RDB end marker and a valid checksum."""
     whole = content + b"#\xff"
     return whole + crc64(whole).to_bytes(8, "little")
 
@@ -403,10 +403,10 @@ INCREMENTS = [
     cut("nuls-alone", bytes(4096), before=b""),
     *TORN, *NULS, *DAMAGED, *FOREIGN, *SEVERAL,
 ]  # fmt: skip
-"""What the server's own checker has a part in."""
+"""Cases that involve the server's own AOF checker."""
 
 FOLDERS = [*MANIFESTS, *INCONSISTENT, *CONSISTENT, *BASES, *FORMS, *INTERRUPTED]
-"""What the script decides by itself."""
+"""Cases that the script decides without the checker."""
 
 DIFFERENT = [
     (

@@ -13,7 +13,7 @@ from tests.support.shells import Shell
 from tests.support.start_corpus import Files
 
 SERVER_REFUSED_CONF = 1
-"""The server's own exit status where its configuration is not there: the guard let it start."""
+"""The server's exit code for a missing config, which shows that the AOF check passed."""
 
 
 def write(folder: Path, files: Files) -> None:
@@ -29,7 +29,7 @@ def contents(folder: Path) -> Files:
 
 
 def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
-    """Run the script where the server, let start, ends at once: its configuration is missing."""
+    """Run the script with a missing config, so that the server exits as soon as it starts."""
     script = data.with_name("start.sh")
     script.write_text(
         pod_scripts.start_script(Spec(), ScriptPaths(str(data), "/missing/redis.conf"))
@@ -38,7 +38,7 @@ def run(shell: Shell, data: Path) -> subprocess.CompletedProcess[str]:
 
 
 def code(answer: subprocess.CompletedProcess[str]) -> str:
-    """Give the code of a refusal that said what, why and what to do; empty: the server started."""
+    """Return the script's error code, or an empty string if the server started."""
     if answer.returncode == SERVER_REFUSED_CONF:
         assert "error[" not in answer.stderr
         assert "/missing/redis.conf" in answer.stdout + answer.stderr, answer

@@ -21,21 +21,21 @@ PASSWORDS = {
     "EXPORTER_PASSWORD": "exporter's one",
     "STURDIS_PASSWORD": "s",
 }
-"""What no shell may take for its own language; the variables are those of the container."""
+"""Passwords that a shell must not interpret, by container environment variable."""
 
 WITH_PASSWORDS = Spec(access=Access(password_secret="redis-auth"))
 
 
 @dataclass(frozen=True)
 class Started:
-    """A server, once it answers."""
+    """A server launched by the start script."""
 
     process: subprocess.Popen[str]
     port: int
     folder: Path
 
     def address(self, user: str | None = None, password: str = "") -> Address:
-        """Give where it answers, to a user."""
+        """Return the server's address with the given credentials."""
         return Address(LOOPBACK, self.port, username=user, password=password or None)
 
 

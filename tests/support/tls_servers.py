@@ -38,7 +38,7 @@ class Authority:
 
 @dataclass(frozen=True)
 class TlsServer:
-    """Where a server answers with TLS and without."""
+    """A server's TLS and plaintext ports."""
 
     port: int
     plain_port: int

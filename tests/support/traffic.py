@@ -1,4 +1,4 @@
-"""A server under traffic, its `archive run --exports`, accidents, and a ledger of every job.
+"""A server under load with an export-mode backup, injected data loss and a job ledger.
 
 `bench.journal` and `record.journal` use it. All times are epoch milliseconds.
 """
@@ -55,7 +55,7 @@ class Casualty(NamedTuple):
     """When it was acknowledged, or when its earlier run ended."""
 
     def seconds_from(self, accident):
-        """Return how long before an accident that was. A job that came after it counts alike."""
+        """Return the seconds between this job and a loss event, in either direction."""
         return max(0, accident.began - self.time, self.time - accident.ended) / 1000
 
     def is_in(self, gaps):
@@ -69,7 +69,7 @@ class Entry:
     acknowledged: int | None = None
     has_started: bool = False
     ends: list[int] = field(default_factory=list)
-    """Of its completed runs. One that stalled or was interrupted is meant to be repeated."""
+    """End times of completed runs. Stalled or interrupted runs are expected to repeat."""
     copies: int = 1
     """Its completed runs and its copies on the server, at the last account."""
 
@@ -122,7 +122,7 @@ class Site:
         self.url = f"redis://{LOOPBACK}:{self.server.port}"
         self.archiver = self._snapshot = None
         self.gaps = set()
-        """All that `status` has shown."""
+        """All gaps that `status` has reported."""
         command = [tiers.program("node"), SUPPORT / "traffic.mjs", str(self.server.port), package]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self._application = stack.enter_context(subprocess.Popen(command, **pipes))

@@ -1,4 +1,4 @@
-"""Valid specs, any of them: what a sturdis.yaml may say that is then rendered."""
+"""Hypothesis strategies for valid sturdis.yaml files."""
 
 import json
 from typing import Any
@@ -73,7 +73,7 @@ DIFFERING = st.fixed_dictionaries(
         ),
     },
 )
-"""What an environment may say, and the base too."""
+"""Settings that are valid both at the top level and in an environment."""
 
 
 @st.composite

@@ -1,4 +1,4 @@
-"""What `verify` found, in short."""
+"""Helpers that summarize the results of `verify`."""
 
 import json
 from pathlib import Path
@@ -60,7 +60,7 @@ MADE_HERE = {"metrics", "settings.lasting"}
 
 
 def troubles(port: int, *, spec: Spec, user: str | None = None) -> dict[str, str]:
-    """Look at a server of its own, without metrics, and give what it did not pass."""
+    """Verify a standalone server without metrics, and return the checks that did not pass."""
     address = Address(LOOPBACK, port, username=user, password="any" if user else None)
     target = RedisTarget(address)
     report = checks.check(spec, target.observe())

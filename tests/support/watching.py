@@ -105,7 +105,7 @@ def fill(link: Link, queue: str, jobs: int) -> None:
 
 
 def idle(link: Link, queue: str, jobs: int) -> None:
-    """Make a queue in which so many jobs have completed, and none waits."""
+    """Create a queue with `jobs` completed jobs and no waiting jobs."""
     fill(link, queue, 2 * jobs)
     link.call("EVAL", DROP_WAITING, 1, f"bull:{queue}:")
 

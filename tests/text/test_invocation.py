@@ -1,4 +1,4 @@
-"""Advice begins as the user started Sturdis, and nothing else changes with that.
+"""Tests that suggested commands use the name that Sturdis was invoked with.
 
 These are processes of their own: a preloaded one has made its constants already.
 """

@@ -1,4 +1,4 @@
-"""Verification of servers' certificates, the same on every Python."""
+"""TLS certificate verification that behaves the same on all Python versions."""
 
 import ssl
 

@@ -8,11 +8,11 @@ VARIABLE = "STURDIS_DEBUG"
 FORMAT = "%(asctime)s.%(msecs)03dZ DEBUG %(name)s: %(message)s"
 
 _undo: list[ExitStack] = []
-"""Holds the steps that switch the log off again, while it is on."""
+"""Cleanup callbacks that disable debug logging. Empty while it is disabled."""
 
 
 def is_requested() -> bool:
-    """Return whether the environment asks for the log."""
+    """Return whether debug logging is requested through the environment."""
     return os.environ.get(VARIABLE, "").strip().lower() not in ("", "0", "false", "no", "off")
 
 
@@ -22,7 +22,7 @@ def is_on() -> bool:
 
 
 def switch_on() -> None:
-    """Write the log to stderr, in this process and in those that it starts."""
+    """Enable debug logging to stderr for this process and its children."""
     import logging
     import time
 

@@ -1,4 +1,4 @@
-"""How Sturdis was installed and started, so that advice runs in the user's shell as printed."""
+"""Detects how Sturdis was installed, so that suggested commands work as printed."""
 
 import os
 import re
@@ -12,7 +12,7 @@ from sturdis.text.invocation import COMMAND
 
 
 def command() -> str:
-    """Return what the user types to start Sturdis."""
+    """Return the shell command that starts Sturdis."""
     if configured := os.environ.get(COMMAND):
         return configured
     if runner := _runner(sys.prefix):
@@ -45,7 +45,7 @@ def _own_script() -> str | None:
 
 
 def install_beside(package: str, python: str = "") -> str:
-    """Return the command that adds a package, or starts Sturdis with it and with `python`."""
+    """Return the command that installs an extra package, optionally for a given Python."""
     prefix, runner = Path(sys.prefix), _runner(sys.prefix)
     options = ("--python", python, "--with", package) if python else ("--with", package)
     if (prefix / "uv-receipt.toml").exists():
@@ -60,7 +60,7 @@ def install_beside(package: str, python: str = "") -> str:
 
 
 def origin() -> dict[str, Any]:
-    """Return where the installer got Sturdis, as PEP 610 records it; empty: from an index."""
+    """Return the PEP 610 origin metadata, or an empty dict if installed from an index."""
     import json
     from importlib import metadata
 

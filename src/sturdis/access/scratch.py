@@ -26,7 +26,7 @@ SHORT = "/tmp"  # noqa: S108  a private folder is created in it
 LOG = "log"
 INTERVAL = 0.01
 LONGEST_INTERVAL = 0.05
-"""Longest pause, in seconds, between two checks whether the server has loaded its data."""
+"""Maximum polling interval while waiting for the server to load its data."""
 
 LOG_BYTES = 1 << 16
 
@@ -38,8 +38,8 @@ NO_DEFAULT_USER = (
 )  # fmt: skip
 """Arguments that disable the default user, the strictest ACL that a real server can have.
 
-Files that load with these load with any: docs/decisions/persistence.md#transactions-at-a-restart.
-"""
+Files that load under this ACL will load under any other. See
+docs/decisions/persistence.md#transactions-at-a-restart."""
 
 
 class EndedError(Exception):
@@ -61,7 +61,7 @@ def serving(
     settings: Sequence[str],
     meanwhile: Callable[[], None] = lambda: None,
 ) -> Iterator[Serving]:
-    """Run a server that has loaded what is in the folder, and kill it when the block ends.
+    """Start a server on a data directory, wait for it to load, and kill it on exit.
 
     Args:
         program: The server.

@@ -1,7 +1,7 @@
-"""What differs between POSIX systems and Windows: docs/decisions/program.md#windows.
+"""Portability layer for POSIX and Windows. See docs/decisions/program.md#windows.
 
-Code that only reaches servers and writes files asks here. Code that runs servers, or changes their
-folders, uses POSIX directly, behind `require_posix`.
+Code that only connects to servers and writes files uses this module. Code that runs servers or
+modifies their directories calls `require_posix` and then uses POSIX directly.
 """
 
 import errno
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 IS_POSIX = hasattr(os, "geteuid")
 
 NO_FOLLOW: int = getattr(os, "O_NOFOLLOW", 0)
-"""Flag of `os.open` that refuses a link. On Windows, ordinary users cannot make links."""
+"""`os.open` flag that rejects symlinks. On Windows, ordinary users cannot create them."""
 
 NO_WAIT: int = getattr(os, "O_NONBLOCK", 0)
 """Flag of `os.open` that does not wait for the writer of a pipe."""
@@ -36,11 +36,11 @@ STOP_SIGNALS: tuple[signal.Signals, ...] = tuple(
 LOOPBACK = "127.0.0.1"
 
 _WAIT_STEP = 0.2
-"""Seconds after which a wait on Windows notices Ctrl-C."""
+"""How often a wait on Windows checks for Ctrl-C."""
 
 
 def require_posix(what: str) -> None:
-    """Refuse on Windows something that runs a server, or works on a server's files.
+    """Raise an error on Windows for operations that run a server or access its files.
 
     Raises:
         MachineError: `machine.unsupported`.
@@ -57,7 +57,7 @@ def require_posix(what: str) -> None:
 
 
 def user_id() -> int:
-    """Return the user's number, as in `st_uid`. Windows has none, and gives 0 for every file."""
+    """Return the effective UID, or 0 on Windows, where `st_uid` is 0 for every file."""
     return os.geteuid() if IS_POSIX else 0
 
 
@@ -118,13 +118,13 @@ def repeat_lost_interrupt(unraisable: "sys.UnraisableHookArgs") -> None:
         number = signal.SIGTERM if is_ignored else signal.SIGINT
         signal.pthread_kill(threading.main_thread().ident or 0, number)
 
-    timer = threading.Timer(0.05, interrupt)  # at once, it would hit this hook
+    timer = threading.Timer(0.05, interrupt)  # delay it so that it is not raised inside this hook
     timer.daemon = True
     timer.start()
 
 
 def is_closed_pipe(error: OSError) -> bool:
-    """Return whether a write failed because nobody reads any more."""
+    """Return whether a write failed because the reader closed the pipe."""
     return isinstance(error, BrokenPipeError) or (not IS_POSIX and error.errno == errno.EINVAL)
 
 

@@ -1,4 +1,4 @@
-"""`sturdis apply`: deploy the spec to a cluster, and wait until it serves."""
+"""`sturdis apply`: deploy Redis to a Kubernetes cluster and wait until it is ready."""
 
 import functools
 import sys
@@ -115,7 +115,7 @@ def command(
 
 
 def _in_namespace(spec: "Spec", namespace: str | None) -> "Spec":
-    """Return the spec with the namespace of `-n`, validated like the spec's own namespace.
+    """Validate the `-n` option and return the config with that namespace.
 
     Raises:
         UsageError: `usage`: it is a system namespace.
@@ -176,12 +176,12 @@ class _ApplyProgress:
         return plan.commands.sturdis("apply", *(flag for flag in flags if flags[flag]), *more)
 
     def done(self, step: "Step") -> None:
-        """Print a step that is done."""
+        """Record and print a completed step."""
         self.applied.append(step)
         self.output.aside(plan_screen.step_done(step))
 
     def interrupted(self) -> None:
-        """Print what is done already, and how to continue."""
+        """Print how far the deployment got and how to resume it."""
         if self.plan is None or not self.agreed:
             return
         again = self._rerun_command(self.plan)

@@ -1,4 +1,4 @@
-"""`sturdis completion`: the script that makes Tab complete commands and options."""
+"""`sturdis completion`: print the shell completion script."""
 
 import click
 from click.shell_completion import get_completion_class

@@ -1,4 +1,4 @@
-"""`sturdis connect`: print the connection that BullMQ needs to reach a server."""
+"""`sturdis connect`: print BullMQ connection code for a server."""
 
 import click
 

@@ -1,4 +1,4 @@
-"""`sturdis down`: end a running `sturdis up`."""
+"""`sturdis down`: stop the local server."""
 
 import click
 

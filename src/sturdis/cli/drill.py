@@ -37,10 +37,10 @@ if TYPE_CHECKING:
 COLOURS = {Verdict.PASS: "green", Verdict.UNKNOWN: "yellow", Verdict.FAIL: "red"}
 
 SHOWN = 6
-"""Most reasons that are shown for a run; `drill report` shows all."""
+"""Maximum number of reasons printed per run. `drill report` prints all of them."""
 
 NAME = 20
-"""Columns that `drill list` leaves for a drill's name."""
+"""Width of the name column in `drill list`."""
 
 
 @click.group(cls=FoldingGroup)
@@ -157,7 +157,7 @@ def list_drills(output: Output, choices: "Choices", *, verbose: bool = False) ->
 
 
 def _summary(listed: "ListedDrill") -> str:
-    """Return what fits on one line: the drill's first sentence, or why it cannot run."""
+    """Return a one-line summary of a drill, or the reason it cannot run."""
     lacking = listed.lacking and f"Cannot run here: {'; '.join(listed.lacking)}"
     first_sentence = " ".join(listed.scenario.hypothesis.split()).partition(". ")[0]
     about = textwrap.shorten(
@@ -167,7 +167,7 @@ def _summary(listed: "ListedDrill") -> str:
 
 
 def listed_text(listed: "ListedDrill") -> str:
-    """Return a drill as text: what it expects, what it needs, and what of that is missing."""
+    """Format a drill's hypothesis, its requirements, and any unmet requirements."""
     scenario = listed.scenario
     needs = ", ".join(need.value for need in scenario.needs) or "nothing"
     lacking = f"{paint('Cannot run here:', 'yellow')} {'; '.join(listed.lacking)}"
@@ -180,7 +180,7 @@ def listed_text(listed: "ListedDrill") -> str:
 
 
 def listed_values(listed: "ListedDrill") -> Mapping[str, object]:
-    """Return a drill for JSON."""
+    """Convert a drill to a JSON-serializable dict."""
     scenario = listed.scenario
     return {
         "name": scenario.name,
@@ -298,7 +298,7 @@ def _progress(output: Output) -> "Callable[[Notice], None]":
 
 
 def run_text(run: "StoredRun") -> str:
-    """Return the result of a run as text: its verdict, and the first reasons."""
+    """Format a run's verdict and the first few reasons for it."""
     from sturdis.drill.scenario import AS_EXPECTED
 
     verdict = paint(run.verdict.value, COLOURS[run.verdict])
@@ -323,7 +323,7 @@ def run_text(run: "StoredRun") -> str:
 
 
 def run_values(run: "StoredRun") -> Mapping[str, object]:
-    """Return the result of a run for JSON. Times are in milliseconds since 1970."""
+    """Convert a run to a JSON-serializable dict, with Unix timestamps in milliseconds."""
     return {
         "drill": run.drill,
         "verdict": run.verdict.value,
@@ -424,7 +424,7 @@ def _undone_text(steps: "Sequence[Step]") -> str:
 
 
 def step_values(step: "Step") -> Mapping[str, object]:
-    """Return a step of the undo journal for JSON."""
+    """Convert an undo step to a JSON-serializable dict."""
     return {"step": step.__struct_config__.tag, **structs.asdict(step)}
 
 

@@ -1,4 +1,4 @@
-"""The screen of `sturdis drill report`."""
+"""Format the text output of `sturdis drill report`."""
 
 from collections.abc import Iterable, Iterator
 
@@ -61,7 +61,7 @@ def _phases(report: Report) -> str:
 
 
 def _sparklines(report: Report) -> Iterator[str]:
-    """Draw how many adds were acknowledged and jobs done, a bar for each second or more."""
+    """Yield sparklines of acknowledged and processed jobs, at least one second per bar."""
     if report.account is None:
         return
     seconds = per_second(report)

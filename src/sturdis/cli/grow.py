@@ -1,4 +1,4 @@
-"""`sturdis grow`: grow the volume of a running deployment to the size in its spec."""
+"""`sturdis grow`: expand a running deployment's volumes to the configured size."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -110,7 +110,7 @@ class _Deployment:
 
     @property
     def claim_names(self) -> str:
-        """The volume claims, for a sentence: `PVC a` or `PVCs a, b`."""
+        """The volume claim names formatted for display, such as `PVC a` or `PVCs a, b`."""
         return f"{'PVCs' if self.claims[1:] else 'PVC'} {', '.join(self.claims)}"
 
 
@@ -145,7 +145,7 @@ class _GrowProgress:
         return True
 
     def done(self, step: "Step") -> None:
-        """Print a step that is done."""
+        """Print a completed step."""
         self.output.aside(plan_screen.step_done(step))
 
     def interrupted(self) -> None:
@@ -182,7 +182,7 @@ def _rows(growth: "GrowPlan") -> Iterator[tuple[str, str, str]]:
 
 
 def _gitops_steps(deployment: _Deployment, growth: "GrowPlan") -> Iterator[str]:
-    """Yield what the user has to do where GitOps or Helm manages the StatefulSet."""
+    """Yield the manual steps required when GitOps or Helm manages the StatefulSet."""
     if not growth.keeper:
         return
     orphan = growth.commands.kubectl(

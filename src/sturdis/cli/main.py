@@ -1,4 +1,4 @@
-"""The command line's entry point: imports each verb on demand, and prints all errors."""
+"""CLI entry point: lazily imports subcommands and reports errors."""
 
 import contextlib
 import errno
@@ -86,28 +86,28 @@ _MODULES = {
     "restore": "restore.main",
     "up": "up.main",
 }
-"""The verbs whose module in `cli/` has another name."""
+"""Subcommands whose module in `cli/` differs from the command name."""
 
 VERBS = {
     verb: (f"sturdis.cli.{_MODULES.get(verb, verb)}", summary)
     for verbs in GROUPS.values()
     for verb, summary in verbs.items()
 }
-"""Each verb's module, which defines `command`, and its summary."""
+"""Maps each subcommand to its summary and the module that defines its `command`."""
 
 POSIX_ONLY = ("archive", "copy", "down", "drill", "migrate", "repair", "restore", "status", "up")
-"""The verbs that run servers or keep their files, and so do not work on Windows."""
+"""Subcommands that run servers or manage their files, and so do not work on Windows."""
 
 
 class LazyGroup(PrintedHelp, click.Group):
-    """A group that imports a verb's module only when that verb is called."""
+    """A command group that imports each subcommand only when it is invoked."""
 
     def list_commands(self, _ctx: click.Context) -> list[str]:
-        """Return the verbs in the order of `GROUPS`."""
+        """Return the subcommand names in the order of `GROUPS`."""
         return list(VERBS)
 
     def get_command(self, _ctx: click.Context, name: str) -> click.Command | None:
-        """Import the verb `name`."""
+        """Import and return the named subcommand, or None if it does not exist."""
         name = ALIASES.get(name, name)
         if name not in VERBS:
             return None
@@ -119,7 +119,7 @@ class LazyGroup(PrintedHelp, click.Group):
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem]":
-        """Complete verbs and options, without importing any verb."""
+        """Complete subcommand names and options without importing any subcommand."""
         from click.shell_completion import CompletionItem
 
         names = {name: name for name in VERBS} | ALIASES
@@ -130,7 +130,7 @@ class LazyGroup(PrintedHelp, click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Accept `help [COMMAND]` and `version`."""
         ctx.info_name = invocation.sturdis()  # for usage lines; completion keeps `prog_name`
-        # These two words are not commands, so nothing else parses their options.
+        # `help` and `version` are not real commands, so nothing else parses their options.
         words = [word for word in args if word != debug.OPTION]
         if words[:1] in (["help"], ["version"]) and words != args and not ctx.resilient_parsing:
             debug.start()
@@ -143,7 +143,7 @@ class LazyGroup(PrintedHelp, click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the verb; for a typo or another tool's word, name the right one but do not run it.
+        """Resolve a subcommand, or raise an error that suggests the closest match.
 
         Raises:
             UsageError: `usage`.
@@ -205,7 +205,7 @@ def group() -> None:
 
 
 def run(arguments: list[str]) -> int:
-    """Run one command line and give its exit status; every error is printed here."""
+    """Run the CLI with the given arguments, print any error, and return the exit code."""
     try:
         status = _run(arguments)
         logger.debug("exit code %d", status)
@@ -244,21 +244,24 @@ def _run(arguments: list[str]) -> int:
 
 
 def _complete(output: Output) -> int:
-    """Answer the shell after Tab. An error would be printed into the user's command line."""
+    """Handle shell completion, suppressing errors that would garble the user's prompt."""
     with contextlib.suppress(SturdisError, click.ClickException):
         group.main([], prog_name="sturdis", standalone_mode=False, obj=output)
     return errors.OK
 
 
 def _is_interrupt(error: BaseException) -> bool:
-    """Return whether Ctrl-C caused an error: Python 3.11 wraps what `__set_name__` raises."""
+    """Return whether an error was caused by Ctrl-C.
+
+    Python 3.11 wraps exceptions raised in `__set_name__`, so the causes are checked too.
+    """
     return isinstance(error, KeyboardInterrupt) or (
         error.__cause__ is not None and _is_interrupt(error.__cause__)
     )
 
 
 def _report_unexpected(output: Output, error: Exception) -> int:
-    """Report a bug, or that the system is out of a resource."""
+    """Report an unexpected exception as either resource exhaustion or a bug."""
     if _is_interrupt(error):
         output.aside("Interrupted.")
         return errors.INTERRUPTED
@@ -273,7 +276,7 @@ def _report_unexpected(output: Output, error: Exception) -> int:
 
 
 def _exhausted_resource(error: Exception) -> str:
-    """Return which resource of the system ran out; empty: none did."""
+    """Describe the system resource that ran out, or return an empty string if none did."""
     if isinstance(error, MemoryError):
         return "no memory is left"
     if isinstance(error, RuntimeError) and str(error) == "can't start new thread":
@@ -295,7 +298,7 @@ def _exhausted(why: str) -> MachineError:
 
 
 def main() -> NoReturn:
-    """Run the command line of this process."""
+    """Run the CLI with `sys.argv` and exit."""
     for number in system.STOP_SIGNALS:  # unwind as Ctrl-C does, so that everything is cleaned up
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, signal.default_int_handler)

@@ -1,4 +1,4 @@
-"""`sturdis migrate`: move all jobs to another server, without losing one."""
+"""`sturdis migrate`: move all data to another server without losing jobs."""
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
@@ -149,10 +149,10 @@ def _new_server(
     password_file: str | None,
     verb: tuple[str, ...],
 ) -> "TargetRequest | ClusterRequest":
-    """Return the new server: at an address, or the deployment in a cluster.
+    """Resolve the destination, which is either an address or a Kubernetes deployment.
 
     Raises:
-        UsageError: None is named, or both are.
+        UsageError: Neither or both were specified.
     """
     where, reach = place.where, place.reach
     if where.names_a_cluster(target):
@@ -236,7 +236,7 @@ class _Progress(AbstractContextManager["_Progress"]):
         return tuple(option for option, wanted in typed.items() if wanted)
 
     def done(self, moved: "Moved") -> None:
-        """Print what was done."""
+        """Print the result of the migration."""
         self.line.end()
         if self.output.json:
             self.output.value(_values(moved))
@@ -386,7 +386,7 @@ def _text(moved: "Moved") -> str:
 
 
 def _warnings(moved: "Moved", name: str, *, is_forgetful: bool) -> Iterator[str]:
-    """Yield the risks that remain on the server that clients have left, which is called `name`."""
+    """Yield warnings about the remaining risks on the previous server, `name`."""
     if moved.strays:
         yield screen.problem(
             "warning",

@@ -1,4 +1,4 @@
-"""`sturdis probe`: does anybody take the jobs of a queue?"""
+"""`sturdis probe`: check that workers are picking up a queue's jobs."""
 
 from typing import TYPE_CHECKING
 

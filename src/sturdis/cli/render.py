@@ -1,4 +1,4 @@
-"""`sturdis render`: the spec as Kustomize manifests, a Helm chart or a Compose file."""
+"""`sturdis render`: generate Kustomize manifests, a Helm chart or a Compose file."""
 
 import functools
 import sys
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from sturdis.model.spec import Spec
 
 COMMENT_WIDTH = 98
-"""Longest line of a comment, without its sign."""
+"""Maximum width of a comment line, excluding the `#` prefix."""
 
 
 @click.command(cls=FoldingCommand)
@@ -116,7 +116,7 @@ def command(
 
 
 def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
-    """Print the changes, or with `check` the diff; return the exit status."""
+    """Print the changes, or a diff if `check` is set, and return the exit code."""
     from sturdis.deploy.gitops import tree
 
     if output.json:
@@ -137,7 +137,7 @@ def _report(output: Output, plan: "RenderPlan", check: bool) -> int:
 
 
 def _written_text(plan: "RenderPlan") -> str:
-    """Return what was written, with the accepted problems; empty if there is nothing to report."""
+    """Format the files written and any accepted problems, or return an empty string."""
     rows = [
         (change.change.value + (" (edits lost)" if change.edited else ""), change.path)
         for change in plan.changes
@@ -207,7 +207,7 @@ def _print_resources(output: Output, resources: "OperatorResources") -> None:
 
 
 def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
-    """Show what would be lost, and problems; return when the user agrees.
+    """Show any problems and edits that would be lost, and ask for confirmation.
 
     Raises:
         UsageError: `usage.not_agreed`.
@@ -222,7 +222,7 @@ def _agree(output: Output, yes: bool, plan: "RenderPlan") -> None:
             "Write the files anyway?",
             yes=yes,
             refused="nothing was written, because a deployed server could lose its data or clients",
-            problems=plan.problems if output.json else (),  # else they stand just above
+            problems=plan.problems if output.json else (),  # otherwise already printed above
             do="fix the problem or undo your change. If nothing is deployed yet, or the change is "
             "intended, run the command again with --yes",
         )

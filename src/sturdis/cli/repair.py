@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 SHOWN = 3
-"""Maximum number of items per section, so that the plan fits a screen; JSON has all."""
+"""Maximum number of items per section in text mode, so that the plan fits on a screen."""
 
 
 def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = None) -> str:
@@ -69,7 +69,10 @@ def result_text(repaired: "Repaired", *, dry_run: bool, server: str | None = Non
 
 
 def _next(plan: "Plan", server: str | None) -> str:
-    """Return the next step after a repair. `up` is suggested only if this user owns the folder."""
+    """Format the step to take after a repair.
+
+    `sturdis up` is suggested only if the current user owns the directory.
+    """
     from sturdis.access.local import data_folder
 
     folder = Path(plan.folder)
@@ -162,7 +165,7 @@ def _notes(plan: "Plan") -> Iterator[str]:
 
 
 def _losses(plan: "Plan") -> Iterator[str]:
-    """Yield what is lost, by queue."""
+    """Yield descriptions of the lost data, by queue."""
     from sturdis.data.repair.snapshots import BaseState
 
     losses = plan.losses
@@ -201,7 +204,7 @@ def _losses(plan: "Plan") -> Iterator[str]:
 
 
 def _require_database(plan: "Plan", command: Sequence[str]) -> None:
-    """Refuse to leave out most of the data unasked, when one option could keep it.
+    """Abort if most keys would be skipped and `--assume-database` could keep them.
 
     Raises:
         UsageError: `usage.not_agreed`.
@@ -289,7 +292,7 @@ def _summarized(messages: Sequence[str]) -> Iterator[str]:
 
 
 def _comparison(plan: "Plan") -> str:
-    """Return the keys and jobs after the repair, next to those that truncating would leave."""
+    """Format a table comparing key and job counts after a repair and after truncation."""
     rows = [("all keys", sum(plan.keys_before.values()), sum(plan.keys_after.values()))]
     queues = sorted({*plan.before, *plan.after})
     if len(queues) > SHOWN:

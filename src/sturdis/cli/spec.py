@@ -1,4 +1,4 @@
-"""`sturdis spec`: the keys of a sturdis.yaml, and their values."""
+"""`sturdis spec`: show the settings in sturdis.yaml or print its schema."""
 
 from pathlib import Path
 

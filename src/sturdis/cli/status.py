@@ -1,4 +1,4 @@
-"""`sturdis status`: what runs on this machine."""
+"""`sturdis status`: show the local servers."""
 
 from typing import TYPE_CHECKING
 

@@ -100,7 +100,7 @@ def command(
 
 
 def _refuse_both(*, read_only: bool, write: bool) -> None:
-    """Refuse options that contradict each other.
+    """Reject `--read-only` combined with `--write`.
 
     Raises:
         UsageError: `usage`.
@@ -141,17 +141,17 @@ def _write_error(output: Output, junit: str | None, error: SturdisError) -> None
 
 
 def _announce(output: Output, server: str, *, asks: bool) -> None:
-    """Print which server is about to be changed. With `--json`, only before a question."""
+    """Print the server about to be changed. In JSON mode, do so only before a prompt."""
     if asks or not output.json:
         output.aside(f"Server: {server}")
 
 
 class _DryRunError(Exception):
-    """Ends `--restart --dry-run` once the plan is shown."""
+    """Raised to stop `--restart --dry-run` after the plan is shown."""
 
 
 def _agree(output: Output, yes: bool, dry_run: bool, plan: "RestartPlan") -> None:
-    """Show the plan; return when it is agreed to.
+    """Show the restart plan and ask the user to confirm it.
 
     Raises:
         UsageError: `usage.not_agreed`.

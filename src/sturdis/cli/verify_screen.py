@@ -1,4 +1,4 @@
-"""The screen of `sturdis verify`: the answer, each problem, and the counts."""
+"""Format the `sturdis verify` report: a headline, the problems and a summary line."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -17,7 +17,7 @@ _CRITICAL = frozenset(check.id for check in CHECKS if check.fail is Severity.CRI
 
 
 def render(report: ServerReport, *, verbose: bool) -> str:
-    """Return the report as text. `verbose` adds the passed and the not applicable checks."""
+    """Format the report, including passed and inapplicable checks if `verbose` is set."""
     active = [finding for finding in report.findings if not finding.accepted]
     problems = sorted((finding for finding in active if finding.verdict in _PROBLEMS), key=_rank)
     others = [finding for finding in active if verbose and finding.verdict not in _PROBLEMS]
@@ -56,7 +56,7 @@ def _answer(report: ServerReport, problems: Sequence[Finding]) -> str:
 
 
 def _problems(problems: Sequence[Finding]) -> Iterator[str]:
-    """Yield each problem, with the checks that only repeat it.
+    """Yield each formatted problem, along with the checks that share its cause.
 
     A check whose cause is ignored still sets the exit code, so it is shown as a problem itself.
     """

@@ -1,4 +1,4 @@
-"""`sturdis watch`: tell the team when something breaks."""
+"""`sturdis watch`: monitor a server and send alerts when something breaks."""
 
 import os
 import re
@@ -214,7 +214,7 @@ def _run(output: Output, watcher: "Watcher", settings: "Settings") -> int:
 def deployment_of(
     spec: "Spec | None", name: str | None = None, page: str | None = None, board: str | None = None
 ) -> "Deployment":
-    """Return the name and the links of a deployment: as typed, or else those of its spec."""
+    """Return a deployment's name and links, using the config for any that are not given."""
     from sturdis.health.watch.notify.dispatch import Deployment
 
     if spec is not None:
@@ -224,7 +224,7 @@ def deployment_of(
 
 
 def _folders(request: "TargetRequest | ClusterRequest", spec: "Spec | None") -> list[Path]:
-    """Return the default state folders of the watchers that a target may have."""
+    """Return the default state directories that watchers of this target may use."""
     from sturdis.access.reach.server import locate
     from sturdis.health.watch.run import pinned
     from sturdis.health.watch.state import default_folder, name_beside_up
@@ -278,7 +278,7 @@ def _page(output: Output, watcher: "Watcher", listen: tuple[str, int] | None) ->
 
 
 def destinations(notify: Sequence[str], heartbeat: str | None) -> tuple[list[str], str | None]:
-    """Return the URLs for messages and that of the heartbeat, as typed or from their variables."""
+    """Return the notification and heartbeat URLs from the options or the environment."""
     return urls(notify, NOTIFY_VARIABLE), heartbeat_url(heartbeat, HEARTBEAT_VARIABLE)
 
 
@@ -303,7 +303,7 @@ def _test(output: Output, settings: "Settings") -> int:
 
 
 class _Printer:
-    """Prints each round's messages; and once, the cost in commands and what cannot be observed."""
+    """Prints each check's alerts, plus a one-time summary of load and unavailable checks."""
 
     def __init__(self, output: Output, watcher: "Watcher", accepted: Sequence[str]) -> None:
         self._output, self._accepted, self._has_shown_cost = output, accepted, False

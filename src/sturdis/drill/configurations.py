@@ -1,7 +1,7 @@
 """Server settings of well-known deployments, so that drills can compare them with ours.
 
-Each overrides settings of our redis.conf: name to arguments, separated by spaces. None of them runs
-the AOF guard, which truncates a torn append-only file before the server starts.
+Each entry maps redis.conf settings to space-separated arguments that override ours. None of these
+deployments runs the startup AOF check, which truncates a partially written file.
 """
 
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ from sturdis import errors
 from sturdis.errors import UsageError
 
 DEPLOYMENT = "deployment"
-"""`sturdis render` without a spec: our own settings, and the guard."""
+"""The default Sturdis configuration, including the startup AOF check."""
 
 SERVER_DEFAULTS: Mapping[str, str] = {
     "appendonly": "no",

@@ -1,4 +1,4 @@
-"""Converts the durations in a drill's file, such as `500ms` or `2 min`, to their fields' units."""
+"""Convert durations in a drill file, such as `500ms` or `2 min`, to each field's unit."""
 
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -14,7 +14,7 @@ from sturdis.text import units
 def convert(text: Text, model: type) -> tuple[Text, list[Problem]]:
     """Convert durations in the time fields of `model` to numbers; also return any problems.
 
-    Numbers stay as they are, and so does whatever does not fit the model: msgspec reports that.
+    Numbers are left unchanged, as are invalid values, which msgspec reports later.
     """
     problems: list[Problem] = []
 
@@ -45,7 +45,7 @@ def _type_info(model: type) -> inspect.Type:
 
 
 def _fields(kind: inspect.Type, value: Mapping[str, Any]) -> Iterator[tuple[str, inspect.Type]]:
-    """Yield the key and type of each field of the struct whose tag `value` has."""
+    """Yield the key and type of each field of the struct that matches the tag in `value`."""
     for member in kind.types if isinstance(kind, inspect.UnionType) else (kind,):
         if (
             isinstance(member, inspect.StructType)

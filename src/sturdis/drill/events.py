@@ -1,7 +1,7 @@
-"""Events of jobs and of the server during a drill. Each is one line in the ledger's log.
+"""Job and server events recorded during a drill, one per line of the event log.
 
-A job is known by the UUID in its data, never by BullMQ's job id: after a rollback BullMQ gives out
-ids again, and a lost job would look like the new one with its id.
+Jobs are identified by the UUID in their data rather than by BullMQ job ID. BullMQ reuses IDs after
+a rollback, so a lost job could be mistaken for a new one.
 
 All times are whole milliseconds since 1970, by the clock of the machine that wrote them.
 
@@ -17,10 +17,10 @@ from sturdis.model.formats import FIRST
 
 
 class PhaseName(Enum):
-    """A part of a run."""
+    """A phase of a drill run."""
 
     STEADY = "steady"
-    """Load begins, until jobs are added and processed."""
+    """The load starts and runs until jobs are being added and processed."""
     LOAD = "load"
     """Load runs undisturbed, for a random time derived from the seed."""
     FAULT = "fault"
@@ -28,17 +28,17 @@ class PhaseName(Enum):
     OBSERVE = "observe"
     """The fault stays in effect."""
     UNDO = "undo"
-    """The fault is undone, until the target serves again."""
+    """The fault is reverted, and the drill waits for the server to recover."""
     RECOVERY = "recovery"
     """Clients reconnect, until an add is acknowledged."""
     SETTLE = "settle"
-    """No more jobs are added; stalled ones go to a worker again, and all are processed."""
+    """No new jobs are added while the remaining jobs, including stalled ones, are processed."""
     SURVEY = "survey"
     """All jobs in Redis are read."""
 
 
 class _Line(msgspec.Struct, frozen=True, kw_only=True):
-    """Every line has its format version, so a line of another version is never an event."""
+    """A log record with a format version, so that records of other versions are rejected."""
 
     format: Literal[1] = 1
 
@@ -50,7 +50,7 @@ class _Event(_Line, frozen=True, tag_field="event", forbid_unknown_fields=True):
 
 
 class Intent(_Event, frozen=True, tag="intent"):
-    """A producer is about to add a job; on disk before the add is sent."""
+    """A producer is about to add a job. This is written to disk before the request is sent."""
 
     uuid: str
     queue: str
@@ -62,7 +62,7 @@ class Intent(_Event, frozen=True, tag="intent"):
 
 
 class Acknowledged(_Event, frozen=True, tag="acknowledged"):
-    """The add returned: from now on the job must not be lost."""
+    """The server acknowledged the job, so it must not be lost."""
 
     uuid: str
     job_id: str
@@ -83,7 +83,7 @@ class InDoubt(_Event, frozen=True, tag="in doubt"):
 
 
 class Started(_Event, frozen=True, tag="started"):
-    """A processor was given the job."""
+    """A worker started processing the job."""
 
     uuid: str
     job_id: str
@@ -104,7 +104,7 @@ class FailedOnPurpose(_Event, frozen=True, tag="failed on purpose"):
 
 
 class Done(_Event, frozen=True, tag="done"):
-    """A processor did the job's work; on disk before the processor returns."""
+    """A worker processed the job. This is written to disk before the processor returns."""
 
     uuid: str
     job_id: str
@@ -113,20 +113,20 @@ class Done(_Event, frozen=True, tag="done"):
 
 
 class Killed(_Event, frozen=True, tag="killed"):
-    """The server's process was ended with SIGKILL."""
+    """The server process was killed with SIGKILL."""
 
     round: int
     pid: int
     delayed_fsyncs: int | None
-    """`aof_delayed_fsync` since the server's start, as last seen; None: unknown."""
+    """The last observed value of `aof_delayed_fsync`, or None if unknown."""
     fsync_pending: bool | None
-    """Whether an fsync was under way when last seen; None: unknown."""
+    """Whether an fsync was in progress at the last check, or None if unknown."""
     unwritten: tuple[str, ...] = ()
     """UUIDs of recently added jobs that are missing from the AOF, or from the new master."""
     files_read: bool = False
     """Whether the data was read right after the kill, so that `unwritten` is complete."""
     late_fsyncs: int | None = None
-    """By how much `aof_delayed_fsync` rose right before the kill; None: unknown."""
+    """The increase in `aof_delayed_fsync` just before the kill, or None if unknown."""
     fsyncs_seen_at: int | None = None
     """When the fsync counters were last read (ms since 1970); None if unknown, or without AOF."""
     answered_at: int | None = None
@@ -149,9 +149,9 @@ class Destroyed(_Event, frozen=True, tag="destroyed"):
     size: int
     """Bytes lost."""
     uuids: tuple[str, ...] = ()
-    """Jobs whose data was in the lost bytes, and perhaps nowhere else."""
+    """Jobs whose data was in the lost bytes and may not exist anywhere else."""
     everything: bool = False
-    """Whether this was all data: every job that was acknowledged before may be lost."""
+    """Whether all data was destroyed, so that any acknowledged job may be lost."""
 
 
 class PowerCut(_Event, frozen=True, tag="power cut"):
@@ -159,17 +159,17 @@ class PowerCut(_Event, frozen=True, tag="power cut"):
 
     round: int
     synced_at: int | None
-    """When the last completed fsync of an increment began (ms since 1970); None: none did."""
+    """Start time of the last completed AOF fsync in Unix milliseconds, or None."""
     longest_fsync: int
     """Duration of the longest fsync so far, in milliseconds."""
     lost: int
-    """Bytes of the increments that are gone."""
+    """Number of bytes lost from the incremental AOF files."""
     unsynced: int
-    """Bytes of the increments that no fsync had covered."""
+    """Number of bytes in the incremental AOF files that had not been fsynced."""
     uuids: tuple[str, ...] = ()
-    """Jobs whose data is in the bytes that are gone. A worker may still start one from memory."""
+    """Jobs whose data was in the lost bytes. A worker may still run them from memory."""
     at_stake: int = 0
-    """Number of jobs whose data no fsync had covered."""
+    """Number of jobs whose data had not been fsynced."""
 
 
 class Phase(_Event, frozen=True, tag="phase"):
@@ -177,9 +177,9 @@ class Phase(_Event, frozen=True, tag="phase"):
 
     part: PhaseName
     round: int
-    """0 before and after all rounds."""
+    """The round number, or 0 for phases outside any round."""
     until: int
-    """When it ended (ms since 1970)."""
+    """The end time in Unix milliseconds."""
 
 
 ServerEvent = Killed | Served | Destroyed | PowerCut | Phase
@@ -221,7 +221,7 @@ class JobState(Enum):
 
 
 class SurveyedJob(msgspec.Struct, frozen=True):
-    """A job of the drill as Redis holds it at the end."""
+    """A job's state in Redis at the end of a drill."""
 
     uuid: str
     job_id: str
@@ -234,7 +234,7 @@ class SurveyedJob(msgspec.Struct, frozen=True):
 
 
 class Survey(msgspec.Struct, frozen=True):
-    """A snapshot of all jobs of the drill in Redis, read from `at` on with the load stopped."""
+    """A snapshot of all drill jobs in Redis, taken at time `at` after the load stopped."""
 
     at: int
     jobs: tuple[SurveyedJob, ...]

@@ -1,4 +1,4 @@
-"""The faults that a drill's file may name, with their options; `drill/faults` injects them.
+"""The faults available in drill files, and their options. `drill/faults` injects them.
 
 A drill injects its fault once in each round. An increment is an incremental AOF file.
 """
@@ -20,7 +20,7 @@ DiskSize = Annotated[int, msgspec.Meta(ge=16, le=1024)]
 
 PER_SECOND = "per second"
 IN_SECONDS, IN_MILLISECONDS = {PER_SECOND: 1}, {PER_SECOND: 1000}
-"""Mark a field as a time, with its unit, so that a file may also have a duration such as 2m."""
+"""Metadata that gives a time field its unit, so it also accepts durations such as `2m`."""
 
 Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=600_000, extra=IN_MILLISECONDS)]
 
@@ -30,7 +30,7 @@ Part = Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
 class Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag_field="kind"):
-    """Base of the options of all faults. The tag is the `kind` in the drill's file."""
+    """Base class for fault options, tagged by the `kind` key in the drill file."""
 
 
 class ClockStep(Options, frozen=True, tag="clock-step"):
@@ -41,14 +41,14 @@ class ClockStep(Options, frozen=True, tag="clock-step"):
 
 
 class PodDelete(Options, frozen=True, tag="pod-delete"):
-    """The server's pod is deleted; its StatefulSet makes another."""
+    """The server's pod is deleted and then recreated by its StatefulSet."""
 
 
 class NodeCrash(Options, frozen=True, tag="node-crash"):
     """The server's node loses power, is marked as out of service, and is powered on again."""
 
     silent_within: Seconds = 120.0
-    """Longest wait until the API server notices, which takes about 50 s."""
+    """How long to wait for the API server to detect the outage, which takes about 50s."""
 
 
 class Moment(Enum):
@@ -57,9 +57,9 @@ class Moment(Enum):
     ANY = "any"
     """After a random time under load."""
     REWRITE = "rewrite"
-    """While it rewrites its append-only file."""
+    """While the server is rewriting its append-only file."""
     LOADING = "loading"
-    """While it loads its data, after another kill."""
+    """While the server is loading its data after a previous kill."""
 
 
 class Kill(Options, frozen=True, tag="kill"):
@@ -83,7 +83,7 @@ class FailedFsync(Options, frozen=True, tag="failed-fsync"):
     """Fsyncs of the incremental AOF fail with EIO, and then work again."""
 
     errors: Count = 2
-    """Failures in a row in odd rounds; in even ones there is one."""
+    """Number of consecutive failures in odd rounds. Even rounds have a single failure."""
 
 
 class SlowFsync(Options, frozen=True, tag="slow-fsync"):
@@ -94,13 +94,13 @@ class SlowFsync(Options, frozen=True, tag="slow-fsync"):
 
 
 class DiskFull(Options, frozen=True, tag="disk-full"):
-    """The disk is filled, freed, and filled again; then SIGKILL."""
+    """The disk is filled, freed and filled again, and then the server is killed."""
 
     size: DiskSize = 24
 
 
 class DiskFullRewrite(Options, frozen=True, tag="disk-full-rewrite"):
-    """An AOF rewrite runs out of disk space for the new base file; then SIGKILL."""
+    """An AOF rewrite runs out of disk space, and then the server is killed."""
 
     size: DiskSize = 24
     ballast: Annotated[int, msgspec.Meta(ge=1, le=8)] = 2
@@ -108,14 +108,14 @@ class DiskFullRewrite(Options, frozen=True, tag="disk-full-rewrite"):
 
 
 class TornTail(Options, frozen=True, tag="torn-tail"):
-    """SIGKILL; the last incremental AOF is truncated inside a command or transaction."""
+    """The server is killed and its AOF is truncated inside a command or transaction."""
 
     most: Bytes = 4000
     """Maximum number of bytes to cut off. The default is a few of BullMQ's transactions."""
 
 
 class NulTail(Options, frozen=True, tag="nul-tail"):
-    """SIGKILL; zero bytes follow the last increment, as some file systems leave them."""
+    """The server is killed and its AOF is padded with zeros, as some file systems do."""
 
     most: Bytes = 4096
     """Maximum number of zero bytes to append."""
@@ -124,7 +124,7 @@ class NulTail(Options, frozen=True, tag="nul-tail"):
 
 
 class BitFlip(Options, frozen=True, tag="bit-flip"):
-    """SIGKILL; one bit flips in the RESP framing of the last incremental AOF.
+    """The server is killed and one bit is flipped in the RESP framing of its AOF.
 
     The framing, a tenth of the bytes, delimits commands and arguments.
     """
@@ -152,7 +152,7 @@ class TornMulti(Options, frozen=True, tag="torn-multi"):
 
 
 class VolumeLost(Options, frozen=True, tag="volume-lost"):
-    """SIGKILL; the data folder is emptied."""
+    """The server is killed and its data directory is emptied."""
 
 
 class MemoryFull(Options, frozen=True, tag="memory-full"):
@@ -206,9 +206,9 @@ class ClientStorm(Options, frozen=True, tag="client-storm"):
     """Clients connect until the server has no file descriptors left."""
 
     files: Annotated[int, msgspec.Meta(ge=64, le=10_000)] = 256
-    """Files that the server may open; its `maxclients` is 32 less."""
+    """The server's open file limit. Its `maxclients` is 32 lower."""
     more: Count = 50
-    """Clients that must be refused before the storm ends."""
+    """Number of rejected connections after which the storm ends."""
     seconds: Seconds = 1.5
     """How long the accepted clients stay connected."""
 
@@ -228,7 +228,7 @@ class ServerDowngrade(Options, frozen=True, tag="server-downgrade"):
 
 
 class Failover(Options, frozen=True, tag="failover"):
-    """SIGKILL for the master of an `up` with several servers; a replica takes over."""
+    """The master of a local Sentinel deployment is killed, and a replica takes over."""
 
     frozen: bool = False
     """Send SIGSTOP instead."""
@@ -242,7 +242,7 @@ Issue = Literal["ot-1094", "ot-1164", "ot-1403", "spotahome-205", "spotahome-297
 
 
 class OperatorBug(Options, frozen=True, tag="operator-bug"):
-    """Replays an operator's data-loss bug on plain servers, then the same failure on `up`."""
+    """Reproduces an operator's data-loss bug on plain servers, then tests it against Sturdis."""
 
     issue: Issue
     """The bug to replay: the Kubernetes operator's name, and the number of its bug report."""

@@ -33,7 +33,7 @@ START_TIME = 19
 """Position of `starttime` among the fields of /proc/PID/stat that follow the name; proc(5)."""
 
 ENDED = ("Z", "X")
-"""Process states zombie and dead; proc(5)."""
+"""The zombie and dead process states. See proc(5)."""
 
 ENDED_WITHIN = 10.0
 """Seconds to wait after SIGKILL. A process that takes longer is stuck on disk I/O."""
@@ -97,7 +97,10 @@ def started(pid: int) -> str:
 
 
 def stat(pid: int) -> list[str]:
-    """Return the fields of /proc/PID/stat after the name, the state first; empty: no such pid."""
+    """Return the fields of /proc/PID/stat, starting with the process state.
+
+    The list is empty if the process does not exist.
+    """
     try:
         line = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except (FileNotFoundError, ProcessLookupError):
@@ -106,7 +109,7 @@ def stat(pid: int) -> list[str]:
 
 
 def _release(step: steps.EndProcess | steps.ResumeProcess) -> None:
-    """Kill a process and its children, or resume it; another one with its pid is left alone."""
+    """Kill a process and its children, or resume it. Do nothing if the PID was reused."""
     if not step.started or started(step.pid) != step.started:
         return
     if isinstance(step, steps.ResumeProcess):
@@ -114,7 +117,7 @@ def _release(step: steps.EndProcess | steps.ResumeProcess) -> None:
         return
     process = Adopted(step.pid)
     with contextlib.suppress(ProcessLookupError):
-        if os.getpgid(step.pid) == step.pid:  # a rewrite's child would write on
+        if os.getpgid(step.pid) == step.pid:  # An AOF rewrite child would keep writing.
             os.killpg(step.pid, signal.SIGKILL)
     process.kill()
     process.wait(ENDED_WITHIN)
@@ -162,7 +165,7 @@ def not_undone(step: object, why: str) -> DrillError:
 
 
 NAME = "undo.jsonl"
-"""Name of the journal in the run's folder."""
+"""File name of the undo journal in the run directory."""
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
 """The errno values of a full disk or exceeded quota."""
@@ -171,11 +174,12 @@ FULL = (errno.ENOSPC, errno.EDQUOT)
 class Journal(AbstractContextManager["Journal"]):
     """The undo journal in `folder`, created if missing. Closing it undoes all open steps.
 
-    Threads may share it.
+    This class is thread-safe.
 
     Raises:
-        DrillError: `drill.running`: its run lives. `drill.log_lost`: it cannot be written or read.
-        FormatError: `format.newer`; the file is left as it is.
+        DrillError: `drill.running` if the run is still active, or `drill.log_lost` if the
+            journal cannot be read or written.
+        FormatError: `format.newer`. The file is left unchanged.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -192,7 +196,7 @@ class Journal(AbstractContextManager["Journal"]):
             unless_claimed.pop_all()
 
     def _claim(self, folder: Path) -> None:
-        """Lock the file, and read the open steps of an earlier process."""
+        """Lock the file and load any pending steps left by an earlier process."""
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
@@ -201,7 +205,7 @@ class Journal(AbstractContextManager["Journal"]):
             files.sync_folder(folder)
             content = self.path.read_bytes()
             _require_known(self.path, content)
-            os.truncate(self._file, content.rfind(b"\n") + 1)  # a torn line would spoil the next
+            os.truncate(self._file, content.rfind(b"\n") + 1)  # Drop any partial last line.
         except OSError as error:
             raise _lost(self.path, error) from error
         self._open = {noted.number: noted for noted in steps.still_open(content)}
@@ -212,7 +216,7 @@ class Journal(AbstractContextManager["Journal"]):
         """Record an undo step and return its number. Call this before making the change.
 
         Raises:
-            DrillError: `drill.log_lost`: what it would undo must not be done.
+            DrillError: `drill.log_lost`. The caller must not make the change.
         """
         with self._lock:
             noted = StepNoted(self._next, step)
@@ -244,8 +248,8 @@ class Journal(AbstractContextManager["Journal"]):
         A step that fails does not stop the others.
 
         Raises:
-            DrillError: After all were tried: `drill.not_undone`: some failed. `drill.log_damaged`:
-                a line of the journal cannot be read.
+            DrillError: Raised after trying every step. `drill.not_undone` if any failed, or
+                `drill.log_damaged` if a journal line cannot be parsed.
         """
         failed: list[SturdisError] = []
         for number in sorted(self._open, reverse=True):
@@ -283,15 +287,15 @@ class Journal(AbstractContextManager["Journal"]):
 
 
 def left_behind(runs: Path) -> tuple[Path, ...]:
-    """Return the folders below `runs` of dead runs that have something left to undo."""
+    """Return the directories in `runs` whose drill exited with undo steps still pending."""
     return tuple(path.parent for path in sorted(runs.glob(f"*/{NAME}")) if _is_abandoned(path))
 
 
 def _is_abandoned(path: Path) -> bool:
     """Return whether an unlocked journal has open steps, or cannot be read.
 
-    A newer format counts, as it may have open steps. Another user's journal does not: steps run
-    commands, and sudo may leave HOME unchanged.
+    A journal in a newer format counts as abandoned, because it may have pending steps. Journals
+    owned by other users are ignored, because steps run commands and sudo may leave HOME unchanged.
     """
     try:
         if path.lstat().st_uid != os.geteuid():
@@ -308,7 +312,7 @@ def _is_abandoned(path: Path) -> bool:
 
 
 def require_readable(folder: Path) -> None:
-    """Refuse the journal in `folder` if its format is newer; other faults show when it is opened.
+    """Reject a journal in a newer format. Other errors are raised when it is opened.
 
     Raises:
         FormatError: `format.newer`.
@@ -348,7 +352,7 @@ def refuse_failed(failed: Sequence[SturdisError]) -> None:
 
 
 def advice(error: Exception, place: str) -> str:
-    """Return the advice for a folder that is full or not writable, continued by `place`."""
+    """Return advice for a full or unwritable directory, with `place` appended."""
     if isinstance(error, OSError) and error.errno not in FULL:
         return f"make sure that this user can write to the directory{place}"
     return f"free some disk space{place}"

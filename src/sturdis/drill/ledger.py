@@ -1,9 +1,9 @@
-"""The ledger: the fate of every added job, derived from the drill's events and a final survey.
+"""Determine the outcome of every job from the drill's events and a final scan of Redis.
 
 Each acknowledged job has exactly one `Fate`, so losses can be counted and named. Events are treated
 as a set: reading a log twice, or in another order, changes nothing.
 
-The survey is a read of all the drill's jobs from Redis, after the load has stopped.
+The final scan reads all of the drill's jobs from Redis after the load has stopped.
 """
 
 import math
@@ -37,13 +37,13 @@ from sturdis.drill.scenario import Figures
 
 @dataclass(frozen=True)
 class History:
-    """Everything that is known of one job; events in the order of their times."""
+    """The events and final state of one job. Events are in chronological order."""
 
     uuid: str
     intent: Intent | None
-    """None: no producer logged that it would add the job."""
+    """The event logged before adding the job, or None if no producer logged it."""
     acknowledged: Acknowledged | None
-    """The first acknowledgement; None: there was none."""
+    """The first acknowledgement, or None if the job was never acknowledged."""
     rejected: Rejected | None
     in_doubt: InDoubt | None
     started: tuple[Started, ...]
@@ -54,7 +54,7 @@ class History:
 
     @property
     def there(self) -> bool:
-        """Whether the job was added, acknowledged or not: it was seen to run, or is in Redis."""
+        """Whether the job ran or exists in Redis, even if it was never acknowledged."""
         return bool(self.started or self.failed_on_purpose or self.done or self.surveyed)
 
     @property
@@ -73,12 +73,12 @@ class History:
 
     @property
     def due(self) -> int:
-        """When the job may start at the earliest, in milliseconds since 1970; 0: unknown."""
+        """The job's earliest start time in epoch milliseconds, or 0 if unknown."""
         return self.intent.at + self.intent.delay if self.intent else 0
 
 
 def by_job(events: Iterable[Event], survey: Survey) -> Mapping[str, History]:
-    """Return the history of every job in the events or the survey, by its UUID."""
+    """Return the history of every job in the events or the final scan, keyed by UUID."""
     logged: defaultdict[str, list[JobEvent]] = defaultdict(list)
     for event in events:
         if not isinstance(event, ServerEvent):
@@ -111,10 +111,10 @@ def _sort_key(event: JobEvent) -> tuple[int, int, str]:
 
 
 class Cause(Enum):
-    """What made a start a duplicate."""
+    """The reason that a job was started more than once."""
 
     DOUBLE_ADD = "double add"
-    """The job ran under two job ids: its add was sent again after its reply was lost."""
+    """The job ran under two IDs because the client retried the add after losing the reply."""
     REDELIVERY = "redelivery"
     """The job stalled, and Redis gave it to a worker again."""
     REPLAY = "replay"
@@ -124,7 +124,7 @@ class Cause(Enum):
 def duplicate_causes(job: History) -> Counter[Cause]:
     """Count the job's duplicate starts by cause.
 
-    A start after a failure that Redis counted as an attempt is a retry, and no duplicate.
+    A start that follows a failed attempt recorded in Redis is a retry, not a duplicate.
     """
     starts_by_id: dict[str, list[Started]] = {}
     for start in job.started:
@@ -132,13 +132,14 @@ def duplicate_causes(job: History) -> Counter[Cause]:
     causes = Counter({Cause.DOUBLE_ADD: max(0, len(starts_by_id) - 1)})
     for starts in starts_by_id.values():
         causes.update(_repeated_starts(starts))
-    return +causes  # without zeros
+    return +causes  # Unary plus drops zero counts.
 
 
 def _repeated_starts(starts: Sequence[Started]) -> Counter[Cause]:
-    """Count the duplicates among the starts of one job id, in the order of their times.
+    """Count the duplicates among the chronologically sorted starts of one job ID.
 
-    A worker that reads its reply late logs a start after the next one; that is no rollback.
+    A worker that reads its reply late may log starts out of order. This does not indicate a
+    rollback.
     """
     causes: Counter[Cause] = Counter()
     counted = set[int]()
@@ -152,41 +153,41 @@ def _repeated_starts(starts: Sequence[Started]) -> Counter[Cause]:
 
 
 class Fate(Enum):
-    """What became of an acknowledged job."""
+    """The final outcome of an acknowledged job."""
 
     PROCESSED = "processed"
     """A processor logged that it did the work."""
     UNLOGGED = "completed, not logged"
     """Completed in Redis, but no worker logged it: the log has a gap."""
     PENDING = "pending"
-    """It is in Redis, where a worker will get it."""
+    """The job is in Redis, waiting for a worker."""
     HELD = "held by a failed child"
-    """It is in Redis, and waits for a child that BullMQ put into `failed`."""
+    """The job is in Redis, waiting for a child that has failed."""
     STALLED = "failed as stalled"
     """BullMQ failed it because it stalled more than `maxStalledCount` times."""
     FAILED = "failed"
-    """It failed for another reason, and is in Redis."""
+    """The job failed for another reason and is still in Redis."""
     ORPHAN = "orphan hash"
-    """Its hash is in Redis, but in no list or set: no worker will ever get it."""
+    """The job's hash exists but is not in any list or set, so no worker will fetch it."""
     LOST = "LOST"
-    """It is not in Redis, and no processor did it."""
+    """The job is missing from Redis and was never processed."""
 
 
 BEST_FIRST = (
     Fate.UNLOGGED, Fate.PENDING, Fate.HELD, Fate.STALLED, Fate.FAILED, Fate.ORPHAN,
 )  # fmt: skip
-"""Precedence of fates if Redis holds a job twice. A gap in the log comes first."""
+"""Precedence of outcomes for a job stored twice in Redis. A gap in the log ranks first."""
 
 ROUNDING = 1
 """Tolerance in milliseconds, since clients round times up or down."""
 
 STALLED_REASON = "job stalled more than allowable limit"
-"""BullMQ's reason for giving up a job; measured on Node 6.7.0 and Python 3.4.4."""
+"""BullMQ's failure reason for a stalled job, as seen in 6.7.0 (Node) and 3.4.4 (Python)."""
 
 
 @dataclass(frozen=True)
 class AccountedJob:
-    """One acknowledged job: when it was acknowledged (ms since 1970), and what became of it."""
+    """An acknowledged job, with its acknowledgement time (epoch ms) and outcome."""
 
     uuid: str
     acknowledged_at: int
@@ -194,19 +195,19 @@ class AccountedJob:
     seen_at: int
     """When it was last known to be in Redis: its acknowledgement, or its latest start."""
     detail: str = ""
-    """The state of a pending job, the reason of a failed one."""
+    """The state of a pending job, or the failure reason of a failed job."""
     asked_at: int = 0
-    """When its producer logged the intent to add it; 0 if it did not."""
+    """When the producer logged its intent to add the job, or 0 if it never did."""
     taken_for: str = ""
     """UUID of an older job with the same id that a worker ran in its place after a kill."""
 
 
 @dataclass(frozen=True)
 class Unpromised:
-    """Adds without an acknowledgement, and how many of those jobs exist all the same.
+    """Counts of unacknowledged jobs, including how many were added anyway.
 
-    Even a refused job may exist: a client that lost the reply sends the add again, and the second
-    one is refused.
+    Even a rejected job may exist: a client that loses the reply retries the add, and only the retry
+    is rejected.
     """
 
     in_doubt: int
@@ -217,46 +218,46 @@ class Unpromised:
 
 @dataclass(frozen=True)
 class Account:
-    """Every job of a drill, accounted for."""
+    """The outcomes of all jobs in a drill."""
 
     asked: int
-    """Jobs that producers logged they would add."""
+    """Number of jobs that producers attempted to add."""
     entries: tuple[AccountedJob, ...]
-    """One for each acknowledged job, in the order of the acknowledgements."""
+    """One entry per acknowledged job, sorted by acknowledgement time."""
     unpromised: Unpromised
     duplicates: Mapping[Cause, int]
-    """Starts that a run without faults would not have had, by cause."""
+    """Number of duplicate job starts, by cause."""
     done_twice: int
     """Jobs whose work was done more than once."""
     parents_early: tuple[str, ...]
-    """Parents started before each of their children was done."""
+    """Parent jobs that started before all of their children had completed."""
     delayed_early: tuple[str, ...]
     """Delayed jobs started before they were due."""
     strangers: tuple[str, ...]
     """UUIDs of jobs that no producer logged, which means that the log has a gap."""
     faults: tuple[Killed, ...]
-    """The kills, in time order."""
+    """The server kill events, in chronological order."""
     served: Mapping[int, int]
-    """Round to when the server served again (ms since 1970)."""
+    """When the server became available again (epoch ms), by round number."""
     destroyed: tuple[Destroyed, ...]
-    """The events of destroyed data, in time order."""
+    """The data destruction events, in chronological order."""
     power_cuts: Mapping[int, PowerCut]
-    """By round, those kills that were power cuts."""
+    """The power cut events, by round number."""
     last_due: int
     """When the last job was due (ms since 1970); 0 without jobs."""
 
     @property
     def fates(self) -> Mapping[Fate, int]:
-        """How many acknowledged jobs had each fate."""
+        """The number of acknowledged jobs with each outcome."""
         return Counter(entry.fate for entry in self.entries)
 
     def of(self, fate: Fate) -> tuple[AccountedJob, ...]:
-        """Return the acknowledged jobs with this fate."""
+        """Return the acknowledged jobs with the given outcome."""
         return tuple(entry for entry in self.entries if entry.fate is fate)
 
 
 def account(events: Iterable[Event], survey: Survey) -> Account:
-    """Account for every job that appears in the events or the survey."""
+    """Build a ledger of every job that appears in the events or the final scan."""
     happened = sorted(set(events), key=lambda event: event.at)
     known = by_job(happened, survey)
     jobs = [known[uuid] for uuid in sorted(known)]
@@ -324,7 +325,7 @@ def _id_confusions(jobs: Sequence[History], kills: Sequence[int]) -> dict[str, s
 
 
 def _was_continued(job: History, job_id: str, killed_at: int) -> bool:
-    """Return whether a job from before the kill was worked on under this id after it."""
+    """Return whether a job added before the kill ran under `job_id` after the kill."""
     older = job.intent is not None and job.intent.at < killed_at
     return older and any(event.job_id == job_id and event.at >= killed_at for event in job.ran)
 
@@ -356,7 +357,7 @@ def _fate_of_copy(copy: SurveyedJob) -> tuple[Fate, str]:
 
 
 def _unpromised(jobs: Iterable[History]) -> Unpromised:
-    """Count unacknowledged adds. Those without any reply are in doubt."""
+    """Count unacknowledged jobs. A job that got no reply at all counts as in doubt."""
     in_doubt: list[History] = []
     rejected: list[History] = []
     for job in jobs:
@@ -410,7 +411,7 @@ class LostJob:
     destroyed: Destroyed | None = None
     """The event that destroyed the job's bytes, if any."""
     cut: PowerCut | None = None
-    """The power cut, if the kill was one."""
+    """The power cut event, if the server was killed by a power cut."""
     named: bool = False
     """Whether the job is listed as missing from the AOF, or as lost in the power cut."""
     late: bool = False
@@ -418,12 +419,12 @@ class LostJob:
 
     @property
     def mistaken(self) -> bool:
-        """Whether the only explanation is that a worker confused it with an older job of its id."""
+        """Whether the loss is explained only by a collision with an older job's ID."""
         return bool(self.entry.taken_for) and not self.named and self.destroyed is None
 
     @property
     def age(self) -> int:
-        """Milliseconds from the acknowledgement to the kill; 0 without one."""
+        """Milliseconds from the acknowledgement to the kill, or 0 if there was no kill."""
         return max(0, self.kill.at - self.entry.acknowledged_at) if self.kill else 0
 
     @property
@@ -487,7 +488,7 @@ def _is_late(kill: Killed, entry: AccountedJob, account: Account) -> bool:
 
 
 def _reply_deadline(kill: Killed, account: Account) -> float:
-    """Return until when a reply from before the kill may be read, in milliseconds since 1970."""
+    """Return the latest time (epoch ms) at which a reply sent before the kill may be read."""
     return account.served.get(kill.round, math.inf) + READ_WITHIN
 
 
@@ -502,15 +503,15 @@ def _destroyer_of(entry: AccountedJob, account: Account) -> Destroyed | None:
 
 
 def _acknowledged_before_restart(entry: AccountedJob, event: Destroyed, account: Account) -> bool:
-    """Return whether the job was acknowledged before the server served again.
+    """Return whether the job was acknowledged before the server came back up.
 
-    That a worker was busy with it later does not mean that it was in Redis.
+    Later worker activity does not prove that the job was still in Redis.
     """
     return entry.acknowledged_at < account.served.get(event.round, event.at)
 
 
 def _kill_by_time(entry: AccountedJob, account: Account) -> Killed | None:
-    """Return the kill that lost the job, judging by time. It may precede the add's reply."""
+    """Infer from timing which kill lost the job. The kill may precede the acknowledgement."""
     for kill in account.faults:
         served = account.served.get(kill.round, math.inf)
         if entry.seen_at < served + (BEGUN_WITHIN if entry.acknowledged_at < served else 0):
@@ -528,11 +529,11 @@ def mistaken_jobs(account: Account) -> int:
 
 
 LOST_TO_REUSED_IDS = "lost_to_reused_ids"
-"""Name of the figure that counts jobs lost because a rollback made BullMQ reuse their ids."""
+"""Name of the metric for jobs lost because a rollback made BullMQ reuse their IDs."""
 
 
 def figures(account: Account, events: Sequence[Event]) -> Figures:
-    """Return the figures of a ledger; docs/drills.md explains each."""
+    """Return the ledger's metrics, which are described in docs/drills.md."""
     fates, unacknowledged = account.fates, account.unpromised
     return {
         "acknowledged": len(account.entries),

@@ -1,7 +1,7 @@
-"""The report of a run: its stored result, its timeline, and every lost or duplicated job.
+"""Drill reports: the stored result, the timeline, and every lost or duplicated job.
 
-A run is one execution of a drill. Its survey is the final read of all its jobs from Redis, and its
-account gives the fate of each job, such as processed or lost.
+A run is one execution of a drill. It ends with a scan of all its jobs in Redis, and its ledger
+records the outcome of each job, such as processed or lost.
 """
 
 from collections import Counter
@@ -23,11 +23,11 @@ from sturdis.model.report import Verdict
 from sturdis.text.units import counted
 
 LOCAL, UP = "local", "up"
-"""Targets that are not addresses: a server of the drill's own, and the running `up`."""
+"""Special `--target` values for a temporary server and for the running local server."""
 
 
 class StoredReason(msgspec.Struct, frozen=True):
-    """One reason of a verdict."""
+    """One of the reasons for a verdict."""
 
     verdict: Verdict
     what: str
@@ -67,13 +67,13 @@ class StoredRun(msgspec.Struct, frozen=True):
     """The drill's name, or the path of its file."""
     hypothesis: str
     fault: str
-    """Kind of the fault."""
+    """The type of fault that was injected."""
     undo: str
     seed: int
     rounds: int
     choices: Choices
     server: str
-    """Product and version of the server that was broken; empty: not known."""
+    """Product and version of the server under test, or empty if unknown."""
     began: int
     ended: int
     reasons: tuple[StoredReason, ...]
@@ -85,7 +85,7 @@ class StoredRun(msgspec.Struct, frozen=True):
     stalled_interval: int = 0
     """In milliseconds, like `lock_duration`; 0 if the drill has no load."""
     bullmq: str = ""
-    """Release of the Node BullMQ that made load; empty: none did, or it is not known."""
+    """Version of BullMQ for Node.js that generated load, or empty if unused or unknown."""
     format: int = formats.FIRST
 
     @property
@@ -120,7 +120,7 @@ class StoredRun(msgspec.Struct, frozen=True):
 
 
 BUCKET = 100
-"""Width of a timeline bucket in milliseconds. Grows tenfold until `MOST_BUCKETS` suffice."""
+"""Initial timeline bucket width, multiplied by 10 until the run fits in `MOST_BUCKETS`."""
 
 MOST_BUCKETS = 6_000
 """Ten minutes in steps of 100 ms."""
@@ -131,12 +131,12 @@ COUNTED: Mapping[type[Event], str] = {
     Rejected: "refused",
     InDoubt: "in_doubt",
 }
-"""Event to the field of a bucket that counts it."""
+"""Maps each event type to the bucket field that counts it."""
 
 
 @dataclass(frozen=True)
 class Bucket:
-    """One step of the timeline, which begins `at` ms after its origin."""
+    """Event counts for one interval, starting `at` ms into the timeline."""
 
     at: int
     acknowledged: int = 0
@@ -147,7 +147,7 @@ class Bucket:
 
 @dataclass(frozen=True)
 class NotedJob:
-    """A job that was lost or doubled; `at` is in milliseconds since 1970."""
+    """A lost or duplicated job. `at` is in epoch milliseconds."""
 
     uuid: str
     at: int
@@ -156,26 +156,26 @@ class NotedJob:
 
 @dataclass(frozen=True)
 class Report:
-    """Everything that is known of a run."""
+    """The full report for one drill run."""
 
     run: StoredRun
     folder: str
     step: int
-    """Milliseconds that each bucket counts."""
+    """The width of each bucket in milliseconds."""
     buckets: tuple[Bucket, ...]
     """Covers the time from the first phase to the last event of the load, without gaps."""
     phases: tuple[Phase, ...]
     origin: int
     """Where the timeline begins, in milliseconds since 1970."""
     account: Account | None
-    """None: there was no load, or its jobs were not surveyed."""
+    """The job ledger, or None if there was no load or no final scan."""
     timing: Timing
     lost: tuple[NotedJob, ...]
     doubled: tuple[NotedJob, ...]
 
 
 def report(run: StoredRun, events: Sequence[Event], survey: Survey | None, folder: str) -> Report:
-    """Return the report of a run, by its log and its survey."""
+    """Build a run's report from its event log and final scan."""
     happened = sorted(set(events), key=lambda event: event.at)
     timing = Timing(run.lock_duration, run.stalled_interval, run.longest_fsync)
     account = ledger.account(happened, survey) if survey else None
@@ -252,14 +252,15 @@ def per_second(report: Report) -> list[Bucket]:
 
 
 LEDGER_FIGURES = ("acknowledged", "processed", "lost")
-"""Figures that must come out the same when they are recomputed from the logs and the survey."""
+"""Stored metrics that must match the values recomputed from the logs and final scan."""
 
 
 def differences(run: StoredRun, events: Sequence[Event], account: Account | None) -> str:
-    """Describe how the logs and the survey contradict the stored result; empty if they agree.
+    """Describe any mismatch between the stored result and the logs or final scan.
 
-    A report would otherwise show a verdict beside figures that do not belong to it. `account` is
-    computed from the logs and the survey; None if there is no survey.
+    Return an empty string if they agree. This keeps a report from showing a verdict next to
+    unrelated metrics. `account` is computed from the logs and the final scan, and is None if there
+    was no scan.
     """
     stored = [name for name in LEDGER_FIGURES if run.figures.get(name) is not None]
     if run.verdict is not Verdict.UNKNOWN and not any(isinstance(event, Phase) for event in events):
@@ -277,14 +278,14 @@ def differences(run: StoredRun, events: Sequence[Event], account: Account | None
 
 
 LABEL = 14
-"""Columns of a line's label."""
+"""Width of the label column, in characters."""
 
 SHOWN_LOSSES = 10
-"""Maximum number of lost jobs that an outcome lists. The log has them all."""
+"""Maximum number of lost jobs to display. The log contains all of them."""
 
 
 def outcome_lines(outcome: Outcome) -> list[str]:
-    """Return an outcome as text: its account, the first lost jobs, and its reasons."""
+    """Format a drill's job counts, first lost jobs and verdict reasons as lines of text."""
     account, lost = outcome.account, ledger.losses(outcome.account) if outcome.account else ()
     return [
         *(account_lines(account, outcome.timing) if account else []),
@@ -321,7 +322,7 @@ def at(moment: int) -> str:
 
 
 def figure(value: float | None) -> str:
-    """Format a figure for display."""
+    """Format a metric for display."""
     return "not measured" if value is None else f"{value:.6g}"
 
 
@@ -336,7 +337,7 @@ def _asked(account: Account) -> str:
 
 
 def _added(count: int) -> str:
-    """Return a suffix for jobs that exist although their add was not acknowledged."""
+    """Return a suffix for jobs that were added without being acknowledged."""
     return f" ({count} added anyway)" if count else ""
 
 
@@ -389,7 +390,7 @@ def _loss(loss: LostJob) -> str:
 
 
 def values(report: Report) -> Mapping[str, object]:
-    """Return the report for JSON. Times are in milliseconds since 1970."""
+    """Convert the report to a JSON-serializable mapping. Times are in epoch milliseconds."""
     return {
         "bucket_milliseconds": report.step,
         "origin": report.origin,

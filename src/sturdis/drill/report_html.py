@@ -1,4 +1,4 @@
-"""The report of a run as one HTML file: no script, nothing fetched, the timeline as SVG.
+"""Render a drill report as a self-contained, script-free HTML page with an SVG timeline.
 
 The page is also well-formed XML, so that a test can compare it with the ledger.
 """
@@ -53,7 +53,7 @@ LEGEND = (
 
 
 def timeline(found: Report) -> str:
-    """Return the timeline as SVG; each phase shows its name under the pointer."""
+    """Render the timeline as SVG. Each phase shows its name on hover."""
     span = max(len(found.buckets) * found.step, 1)
 
     def x(moment: float) -> float:

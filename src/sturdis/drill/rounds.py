@@ -1,7 +1,8 @@
-"""How a drill runs: steady state; fault, observation and undo in each round; then the survey.
+"""Run the rounds of a drill.
 
-The survey is the final read of all the drill's jobs from Redis. The stage holds what a run works
-with: its server, fault, load and event log.
+Once the load reaches a steady state, each round injects, observes and undoes a fault. A final scan
+then reads all of the drill's jobs from Redis. The `Stage` holds the run's server, fault, load and
+event log.
 """
 
 import random
@@ -35,14 +36,14 @@ class _RunEndedError(Exception):
 
 
 NotifyPhase = Callable[[PhaseName, int], None]
-"""Called when a phase begins, with the number of its round; 0 before and after all rounds."""
+"""Called at the start of each phase with the round number, or 0 outside any round."""
 
 
 def run_rounds(stage: Stage, notify: NotifyPhase) -> RunResult:
-    """Run a drill on its stage. Each fault that was injected is undone, whatever happens.
+    """Run all rounds of a drill, always undoing every injected fault.
 
-    A target that does not serve again, a steady state that is not reached and a load that fails end
-    the run, and are part of its result.
+    The run stops early if the server does not recover, the load never reaches a steady state, or a
+    load generator fails. The reason is recorded in the result.
 
     Raises:
         DrillError: The log cannot be written.
@@ -69,7 +70,7 @@ class _Rounds:
     notify: NotifyPhase
     loads: Sequence[Load] = ()
     served_at: int = 0
-    """When the target last began to serve again (ms since 1970)."""
+    """When the server last recovered, in epoch milliseconds."""
     undo_seconds: float = 0.0
     """How long the last undo took."""
     findings: list[tuple[Verdict, str]] = field(default_factory=list)
@@ -120,7 +121,7 @@ class _Rounds:
             self._recover(number)
 
     def finish(self) -> Survey | None:
-        """End the load, let all jobs settle, and survey them."""
+        """Stop the load, wait for the queues to drain, and read the final state of each job."""
         if not self.loads:
             return None
         stage = self.stage
@@ -184,7 +185,7 @@ class _Rounds:
             return load_survey.pending(link, self.stage.run.prefix, QUEUES)
 
     def _wait_for_counts(self, acknowledged: int, processed: int, seconds: float) -> bool:
-        """Wait until the log has these numbers of adds and processed jobs; False on timeout."""
+        """Wait for the given acknowledged and processed job counts. Return False on timeout."""
         clock = self.stage.clock
         until = clock.now() + seconds * 1000
         while self._log.count(Acknowledged) < acknowledged or self._log.count(Done) < processed:
@@ -195,7 +196,7 @@ class _Rounds:
 
     @contextmanager
     def _phase(self, part: PhaseName, number: int = 0) -> Iterator[None]:
-        """Notify the start of a phase, and log it with its duration when it ends."""
+        """Report the start of a phase, and log it with its duration when it ends."""
         began = self.stage.clock.now()
         self.notify(part, number)
         try:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from sturdis.drill.undo import Step
 
 USUAL_MODULES = ("examples/bullmq", ".")
-"""Folders where the Node BullMQ is looked for if none is named."""
+"""Directories searched for BullMQ for Node.js if none is specified."""
 
 MOST_SEED = (1 << 31) - 1
 
@@ -35,7 +35,7 @@ WITHOUT_VERDICT = frozenset({"drill.log_lost", "drill.not_undone", "drill.not_ma
 
 @dataclass(frozen=True)
 class ListedDrill:
-    """A drill, and why it cannot run on the target."""
+    """A drill and any reasons why it cannot run on the target."""
 
     scenario: Scenario
     lacking: tuple[str, ...]
@@ -44,7 +44,7 @@ class ListedDrill:
 
 @dataclass(frozen=True)
 class Begun:
-    """A drill begins."""
+    """Emitted when a drill starts."""
 
     drill: str
     seed: int
@@ -53,7 +53,7 @@ class Begun:
 
 @dataclass(frozen=True)
 class PhaseBegun:
-    """A phase begins. `round` is 0 before and after all rounds."""
+    """Emitted when a phase starts. `round` is 0 for phases outside any round."""
 
     phase: "PhaseName"
     round: int
@@ -61,7 +61,7 @@ class PhaseBegun:
 
 @dataclass(frozen=True)
 class Ended:
-    """A drill has ended, and its result is stored."""
+    """Emitted after a drill has finished and its result has been saved."""
 
     run: StoredRun
     folder: Path
@@ -93,23 +93,23 @@ def run_drills(
     notify: Callable[[Notice], None] = lambda _notice: None,
     announce: Callable[[str], None] = lambda _server: None,
 ) -> tuple[StoredRun, ...]:
-    """Run drills one after the other; each result is stored below the user's state folder.
+    """Run drills sequentially and save each result in the user's state directory.
 
-    If the target lacks an ability for a drill, its verdict is unknown, and nothing is touched.
+    If the target lacks a required capability, the drill is skipped and its verdict is unknown.
 
     Args:
-        drills: Names, and paths of files; empty: all that this kind of target can ever run.
-        choices: What to break, and how the server is set up.
-        seed: Seed of all random choices; None: a random one.
-        rounds: How many times to inject the fault; None: as each drill says.
-        keep: Keep the data of the drill's server even if the drill passed.
-        notify: Called with each notice.
-        announce: Called first with the server that will be broken, unless it is the drill's own.
+        drills: Drill names or file paths. If empty, run all that the target type supports.
+        choices: The target and the server configuration.
+        seed: The random seed, or None to generate one.
+        rounds: How many times to inject the fault, or None for each drill's default.
+        keep: Keep the server's data even if the drill passes.
+        notify: Called with each progress event.
+        announce: Called first with the server under test, unless it is temporary.
 
     Raises:
-        UsageError: An option has no meaning.
-        DrillError: `drill.running`, `drill.left_behind`, `drill.not_marked`; a drill's file is
-            wrong or unknown; a log cannot be written; something could not be undone.
+        UsageError: An option is invalid.
+        DrillError: `drill.running`, `drill.left_behind` or `drill.not_marked`. Also raised
+            for an invalid or unknown drill, an unwritable log, or a failed undo step.
         SturdisError: The target does not exist.
     """
     from sturdis.drill import store
@@ -117,7 +117,7 @@ def run_drills(
 
     _check_request(drills, choices, seed, rounds)
     modules = _modules(choices)
-    process.commands(modules)  # refused before anything is touched
+    process.commands(modules)  # Fail before making any changes.
     seed = random.SystemRandom().randrange(MOST_SEED) if seed is None else seed
     with store.alone(), _target(choices) as target:
         store.refuse_left_behind()
@@ -143,7 +143,7 @@ def _check_request(
 
 
 def check_options(choices: Choices, seed: int | None, rounds: int | None) -> None:
-    """Check options that could otherwise fail after something was touched.
+    """Validate the options up front, before any changes are made.
 
     Raises:
         UsageError: `usage`.
@@ -174,7 +174,7 @@ def check_options(choices: Choices, seed: int | None, rounds: int | None) -> Non
 
 
 def _describe(target: "Target", choices: Choices) -> str:
-    """Describe the target's server and where its address came from; empty for a local rig."""
+    """Describe the server and the source of its address. Empty for a temporary server."""
     from sturdis.drill.local.target import UpTarget
 
     if choices.in_cluster:
@@ -186,7 +186,7 @@ def _describe(target: "Target", choices: Choices) -> str:
 
 
 def _all_for(target: "Target") -> list[str]:
-    """Return the names of the shipped drills, except those that this kind of target never runs."""
+    """Return the names of the built-in drills that this type of target supports."""
     return [
         scenario.name
         for scenario in scenario_files.shipped()
@@ -284,7 +284,7 @@ def _stored(run: "DrillRun", outcome: Outcome, **known: Any) -> StoredRun:
 def run_on(
     target: "Target", run: "DrillRun", notify: "NotifyPhase" = lambda _phase, _round: None
 ) -> "tuple[Outcome, Survey | None]":
-    """Run a drill on a target; return its outcome, and the survey of its jobs.
+    """Run a drill on a target, and return its outcome and the final scan of its jobs.
 
     Raises:
         DrillError: The log cannot be written, or something could not be undone.
@@ -305,7 +305,7 @@ def run_on(
             return verdict.not_run([_reason(error)]), None
         cleanup_error = _reason(error)
     outcome = verdict.conclude(run.scenario, log.read(run.folder), result)
-    if cleanup_error:  # a failure stays one, and a pass becomes unknown
+    if cleanup_error:  # Downgrade a pass to unknown, but keep a failure.
         findings = verdict.worst_first([*outcome.found, (Verdict.UNKNOWN, cleanup_error)])
         outcome = replace(outcome, found=findings)
     return outcome, result.survey
@@ -327,10 +327,10 @@ def drill(
 
     Args:
         scenario: The drill, its name, or the path of its file.
-        choices: As for `run_drills`, but without `modules` only Python makes load.
-        seed: As for `run_drills`.
-        rounds: As for `run_drills`.
-        folder: Where its log and its server's data are kept, new or empty; None: nowhere.
+        choices: See `run_drills`. Without `modules`, only Python generates load.
+        seed: See `run_drills`.
+        rounds: See `run_drills`.
+        folder: A new or empty directory for the logs and data, or None to discard them.
 
     Raises:
         SturdisError: As for `run_drills`.
@@ -347,7 +347,7 @@ def drill(
 
 @contextmanager
 def _target(choices: Choices) -> "Iterator[Target]":
-    """Yield the target that `choices` name, after checking that it allows drills."""
+    """Yield the target selected by `choices`, after checking that it allows drills."""
     if choices.in_cluster:
         from sturdis.drill.cluster import target as cluster_target
 
@@ -394,8 +394,8 @@ def report_drill(named: str | None = None) -> "Report":
         named: The run's name, a prefix of it, or its folder; None for the latest run.
 
     Raises:
-        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. Damaged is also a
-            folder whose logs and survey do not match the stored result.
+        DrillError: `drill.no_run`, `drill.log_damaged` or `drill.log_lost`. A run also counts
+            as damaged if its logs and final scan do not match the stored result.
         FormatError: `format.newer`.
     """
     from sturdis.drill import report, store

@@ -1,6 +1,7 @@
-"""A drill as its file describes it: hypothesis, fault, load, and what is expected.
+"""The drill file format: hypothesis, fault, load and expected results.
 
-The files are in `sturdis/drill/scenarios/`; `sturdis drill run` also takes the path of another.
+The built-in drills are in `sturdis/drill/scenarios/`. `sturdis drill run` also accepts the path of
+a custom file.
 """
 
 import re
@@ -22,7 +23,7 @@ from sturdis.model.spec.yaml_lines import Path, Problem, Text
 
 
 class Ability(Enum):
-    """Something that can be done to a target. Its value is the word in a drill's file."""
+    """An operation that a target may support. The value is the name used in drill files."""
 
     KILL = "kill"
     """Send signals to the server's process."""
@@ -41,9 +42,9 @@ class Ability(Enum):
     MEMORY_LIMIT = "memory limit"
     """Run the server under a cgroup memory limit, and count OOM kills."""
     PROXY = "proxy"
-    """Have clients connect through a proxy: slow links, cut connections."""
+    """Route clients through a proxy to simulate latency and dropped connections."""
     FIREWALL = "firewall"
-    """Drop packets by nftables."""
+    """Drop packets with nftables."""
     FILE_LIMIT = "file limit"
     """Run the server with a limit of open files."""
     DELETE_POD = "delete pod"
@@ -53,39 +54,41 @@ class Ability(Enum):
 
 
 Abilities = Mapping[Ability, str]
-"""Why the target lacks each ability; empty if it has it. Unlisted abilities are lacking."""
+"""Maps each capability to why it is unavailable, or to an empty string if available.
+
+Capabilities that are not listed are unsupported."""
 
 
 NEVER = "not supported on this kind of server"
-"""The reason given for an ability that is missing from a target's `Abilities`."""
+"""The reason reported for a capability that is not in a target's `Abilities`."""
 
 
 def missing_abilities(needed: Sequence[Ability], has: Abilities) -> list[str]:
-    """Return each needed ability that the target lacks, with the reason."""
+    """Return each required capability that the target lacks, with the reason."""
     reasons = {ability: has.get(ability, NEVER) for ability in needed}
     return [f"{ability.value}: {why}" for ability, why in reasons.items() if why]
 
 
 Figures = Mapping[str, float | None]
-"""Name to figure: a count, or seconds. None: it could not be measured."""
+"""Maps each metric name to a count or seconds, or to None if it was not measured."""
 
 
 UNMET = "unmet"
-"""Name of the figure that counts rounds in which the fault had no effect."""
+"""Name of the metric that counts rounds in which the fault had no effect."""
 
 
 class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The limits that one figure must meet.
+    """The limits that a metric must satisfy.
 
     Raises:
-        ValueError: Any figure would do, or none; msgspec names the place in the file.
+        ValueError: The limits allow every value or none. msgspec adds the location.
     """
 
     equals: float | None = None
     at_least: float | None = None
     at_most: float | None = None
     of: str = ""
-    """Name of the figure that this one is a part of, to be shown beside it."""
+    """Name of the metric to display as the total next to this one."""
 
     def __post_init__(self) -> None:
         """Reject expectations that every value meets, or that no value can meet."""
@@ -106,7 +109,7 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return " and ".join(f"{word}{limit:g}" for word, limit in limits if limit is not None)
 
     def holds(self, figure: float) -> bool:
-        """Return whether `figure` is as expected."""
+        """Return whether `figure` is within the limits."""
         return (
             (self.equals is None or figure == self.equals)
             and (self.at_least is None or figure >= self.at_least)
@@ -115,15 +118,15 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 AS_EXPECTED = ", as expected: "
-"""Marks the reason for a figure that met its expectation."""
+"""Text that appears in the reason when a metric is within its limits."""
 
 
 def judge_figures(
     figures: Figures, expected: Mapping[str, Expectation]
 ) -> list[tuple[Verdict, str]]:
-    """Return a verdict, with its reason, for each figure that is expected.
+    """Return a verdict and reason for each expected metric.
 
-    A figure that was not measured is unknown, never a pass; so is a fault that had no effect.
+    The verdict is unknown if the metric was not measured or the fault had no effect.
     """
     findings: list[tuple[Verdict, str]] = []
     for name, expectation in expected.items():
@@ -141,7 +144,7 @@ def judge_figures(
 
 
 def _of(name: str, figures: Figures) -> str:
-    """Return the suffix that names a figure's total, such as ` of 88 cuts`."""
+    """Return a suffix with the metric's total, such as ` of 88 cuts`."""
     whole = figures.get(name)
     return "" if whole is None else f" of {whole:g} {name}"
 
@@ -157,21 +160,21 @@ MOST_ROUNDS = 10_000
 
 
 class LoadSpec(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Producers and workers during the whole drill: fields of each `LoadPlan`."""
+    """Producer and worker settings for a drill, copied into each `LoadPlan`."""
 
     rate: Rate = 50.0
-    """Adds a second, shared among the loads."""
+    """Jobs added per second, divided among the load generators."""
     mix: Annotated[tuple[JobKind, ...], msgspec.Meta(min_length=1)] = tuple(JobKind)
     workers: Some = 1
-    """Workers for each queue and load."""
+    """Number of workers per queue in each load generator."""
     jobs_at_once: Some = 10
-    """BullMQ's `concurrency`: jobs that one worker has at one time."""
+    """BullMQ's `concurrency`: the number of jobs that a worker processes in parallel."""
     work: Milliseconds = 5
-    """How long the work of a job takes, in milliseconds."""
+    """Processing time per job, in milliseconds."""
     filling: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)] = 0
     """Bytes of padding in each job's data."""
     longest_delay: Milliseconds = 500
-    """Delayed jobs wait up to this, in milliseconds."""
+    """Maximum delay of a delayed job, in milliseconds."""
     lock_duration: Interval = 1000
     """BullMQ's `lockDuration` in milliseconds. Its default, 30,000, delays verdicts by 90 s."""
     stalled_interval: Interval = 500
@@ -191,7 +194,7 @@ class SteadyState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     within: Seconds = 30.0
     """Seconds allowed for reaching these job counts."""
     again: Some = 1
-    """Adds that must be acknowledged after each fault is undone."""
+    """Number of new jobs that must be acknowledged after each fault is undone."""
 
 
 class AllowedLoss(Enum):
@@ -203,25 +206,25 @@ class AllowedLoss(Enum):
     DAMAGE = "damage"
     """Also jobs whose only copy was in bytes that the fault destroyed."""
     ALL = "all"
-    """The fault destroys everything, and each lost job is named."""
+    """The fault destroys all data, and every lost job is reported."""
 
 
 class Expected(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What makes the drill pass."""
+    """The conditions for a drill to pass."""
 
     lost: AllowedLoss = AllowedLoss.NONE
     """Which losses are tolerated. The ledger's other rules (orphans, order) always apply."""
     figures: Mapping[str, Expectation] = {}
-    """Expected figures of the ledger and the fault; docs/drills.md#figures."""
+    """Expected values of the ledger and fault metrics. See docs/drills.md#figures."""
 
 
 class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One drill."""
+    """The definition of a drill."""
 
     name: str
-    """The name to type: lower-case words joined by hyphens."""
+    """The name used on the command line, in lowercase with hyphens."""
     hypothesis: str
-    """What is expected, in a sentence that the drill tries to prove wrong."""
+    """A sentence describing the expected behavior, which the drill tries to disprove."""
     fault: Fault
     undo: str
     """A sentence that describes how the fault is undone. It is documentation only."""
@@ -232,11 +235,11 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     steady: SteadyState = SteadyState()
     rounds: int = 3
     under_load: tuple[Rest, Rest] = (0.3, 1.5)
-    """Shortest and longest time under load before each fault, in seconds; the seed decides."""
+    """Range of seconds to run under load before each fault, sampled using the seed."""
     observe: Rest = 0.0
     """How long the fault is watched before it is undone, in seconds."""
     serves_again_within: Seconds = 60.0
-    """Longest wait for the target after a fault is undone, in seconds."""
+    """Seconds to wait for the server to recover after a fault is undone."""
 
 
 NAME = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
@@ -257,7 +260,7 @@ _UNKNOWN = re.compile(r"Object contains unknown field `(?P<field>.*)`")
 
 
 def read(text: str, *, source: str) -> Scenario:
-    """Return the drill in `text`, the content of the file `source`.
+    """Parse a drill from `text`, which was read from the file `source`.
 
     Raises:
         DrillError: `drill.invalid`, with the line of each problem that is found.
@@ -285,7 +288,7 @@ def read(text: str, *, source: str) -> Scenario:
 
 
 def _problem(refusal: str, parsed: Text) -> Problem:
-    """Return msgspec's error with the line that it is about, and what was probably meant."""
+    """Convert a msgspec error to a problem with a line number and a spelling suggestion."""
     location = _WHERE.search(refusal)
     path = _path(location["path"]) if location else ()
     what = refusal[: location.start()] if location else refusal

@@ -1,4 +1,4 @@
-"""The files of drills: those that come with Sturdis, and the user's own."""
+"""Load built-in and user-defined drill files."""
 
 from functools import cache
 from pathlib import Path
@@ -16,12 +16,12 @@ FOLDER = Path(__file__).with_name("scenarios")
 
 @cache
 def shipped() -> tuple[Scenario, ...]:
-    """Return all drills that come with Sturdis, by name."""
+    """Return all built-in drills, sorted by name."""
     return tuple(map(_read, sorted(FOLDER.glob("*.yaml"))))
 
 
 def find(named: str) -> Scenario:
-    """Return the drill of this name, or the one in the file at this path.
+    """Load a drill by name or file path.
 
     Raises:
         DrillError: `drill.unknown`, `drill.unreadable` or `drill.invalid`.
@@ -50,7 +50,7 @@ def _read(path: Path) -> Scenario:
 
 
 def read_yaml(path: Path, kind: str, *, do: str) -> str:
-    """Return a file's text. An oversized file is read only far enough for its parser to refuse.
+    """Return a file's text, reading only enough of an oversized file to reject it.
 
     Args:
         path: The file.
@@ -62,7 +62,8 @@ def read_yaml(path: Path, kind: str, *, do: str) -> str:
     """
     try:
         with path.open("rb") as file:
-            return document.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))  # 4 bytes a character
+            # Up to 4 bytes per char.
+            return document.decode(file.read(4 * (yaml_lines.MAX_BYTES + 1)))
     except (OSError, ValueError) as error:
         raise DrillError(
             "drill.unreadable",

@@ -20,26 +20,26 @@ from sturdis.drill.scenario import Figures, Scenario
 from sturdis.model.address import Address, Sentinels
 
 QUEUES = ("drill-one", "drill-two")
-"""Queues that the load uses, below a prefix of the run's own."""
+"""Queues used by the load generators, under a key prefix unique to the run."""
 
 PREFIX = "sturdis:drill"
-"""All keys of all drills are below this."""
+"""The common prefix of all Redis keys that drills create."""
 
 
 @dataclass(frozen=True)
 class DrillRun:
-    """A drill to run."""
+    """The parameters of a single drill run."""
 
     scenario: Scenario
     seed: int
-    """Decides when each fault comes, what it does, and which jobs are added."""
+    """Random seed for the timing and behavior of faults, and for the jobs that are added."""
     rounds: int
     folder: Path
     """The run's own folder, for its logs, undo journal and data."""
     name: str
     """A unique id, which is part of the run's key prefix."""
     modules: Path | None = None
-    """A folder with the Node BullMQ in its node_modules; None: only Python makes load."""
+    """Directory with BullMQ in its node_modules, or None to generate load only from Python."""
 
     @property
     def prefix(self) -> str:
@@ -68,10 +68,10 @@ class DrillRun:
 
 
 class Fault(Protocol):
-    """One way to break a target, for all rounds of a drill.
+    """Injects and undoes one type of fault in every round of a drill.
 
-    What must be undone is in the undo journal before it is done, so that `sturdis drill undo` can
-    do it after a crash of this program.
+    Each change is recorded in the undo journal before it is made, so that `sturdis drill undo` can
+    revert it if Sturdis crashes.
     """
 
     def prepare(self) -> None:
@@ -89,7 +89,7 @@ class Fault(Protocol):
         """
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Undo what `inject` did, and return when the target serves again.
+        """Undo `inject` and wait until the server is available again.
 
         Called once after each `inject`, even after a Ctrl-C, and harmless if nothing is broken.
 
@@ -102,10 +102,10 @@ class Fault(Protocol):
 
 
 class Load(Protocol):
-    """Producers and workers."""
+    """A running set of producers and workers."""
 
     def stop_adding(self) -> None:
-        """Have the producers add no more."""
+        """Stop the producers."""
 
     def wait_until_added(self, seconds: float) -> None:
         """Wait until every add has a reply, or is logged as in doubt."""
@@ -116,22 +116,22 @@ class Load(Protocol):
 
 @dataclass
 class Stage:
-    """Everything that one run works with; made and removed by a target."""
+    """The resources for one drill run, created and cleaned up by the target."""
 
     run: DrillRun
     fault: Fault
     find_server: Callable[[], Address]
     """Returns the server's current address, which a failover changes."""
     log: LedgerLog
-    """The drill's own part of the ledger's log."""
+    """The log for events recorded by the drill process itself."""
     start_loads: Callable[[], Sequence[Load]]
-    """Starts the load, once the fault is prepared; none if the drill has none."""
+    """Starts the load generators, if any, after the fault has been prepared."""
     clock: SystemClock = CLOCK
     """The clock that gives the drill's events their timestamps."""
     rest: float = 0.0
     """Minimum pause before a fault, as a multiple of the last undo's duration."""
     still_allowed: Callable[[], None] = lambda: None
-    """Called before each fault; raises `drill.not_marked` if the target may not be broken now."""
+    """Called before each fault. Raises `drill.not_marked` if drills are no longer allowed."""
 
 
 class Target(Protocol):
@@ -139,13 +139,13 @@ class Target(Protocol):
 
     @property
     def server(self) -> str:
-        """Product and version of the server that is broken; empty: not known yet."""
+        """Product and version of the server under test, or empty if not yet known."""
 
     def lacking(self, scenario: Scenario) -> Sequence[str]:
-        """Return why the drill cannot run here; empty: it can. Nothing is changed."""
+        """Return any reasons why the drill cannot run here, without changing anything."""
 
     def stage(self, run: DrillRun) -> AbstractContextManager[Stage]:
-        """Return a context that sets up a run's stage, and cleans everything up on exit.
+        """Return a context manager that sets up a run's environment and cleans it up on exit.
 
         The undo journal is in the run's folder (`drill/journal`).
 
@@ -156,9 +156,9 @@ class Target(Protocol):
 
 @contextmanager
 def run_parts(run: DrillRun) -> Iterator[tuple[Journal, LedgerLog, ExitStack]]:
-    """Yield the journal and log of a run, and a stack for what it starts; all end with the block.
+    """Yield a run's undo journal, event log and exit stack, and close them afterward.
 
-    SIGTERM and SIGHUP end the block as Ctrl-C does; a second signal does not interrupt its end.
+    SIGTERM and SIGHUP are handled like Ctrl-C. A second signal does not interrupt the cleanup.
 
     Raises:
         DrillError: `drill.running` or `drill.log_lost`.
@@ -179,7 +179,7 @@ def run_parts(run: DrillRun) -> Iterator[tuple[Journal, LedgerLog, ExitStack]]:
 def start_loads_here(
     run: DrillRun, entry: Address, stack: ExitStack, sentinels: Sentinels | None = None
 ) -> Sequence[LoadProcess]:
-    """Start the load of a run on this machine; its clients connect to `entry`, or ask `sentinels`.
+    """Start local load generators that connect to `entry` or through `sentinels`.
 
     Raises:
         DrillError: `drill.load_failed`.

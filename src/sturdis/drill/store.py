@@ -1,6 +1,7 @@
-"""Results of drills, stored below the user's state folder: a folder for each of the last runs.
+"""Storage for recent drill results in the user's state directory.
 
-It holds the ledger's log, the undo journal, the survey and `run.json`, which is written last.
+Each run has a directory with its event logs, undo journal, final scan and `run.json`, which is
+written last.
 """
 
 import contextlib
@@ -26,7 +27,7 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted
 
 KEPT = 50
-"""Runs that are kept; older ones are removed when a new one begins."""
+"""Number of runs to keep. Older runs are deleted when a new run starts."""
 
 RIG = "rig"
 """Subfolder of a run that holds its server's data and log."""
@@ -35,7 +36,7 @@ RESULT, SURVEY, LOCK = "run.json", "survey.json", "lock"
 
 
 def home() -> Path:
-    """Return the folder of all runs."""
+    """Return the directory where drill runs are stored."""
     return platformdirs.user_state_path("sturdis") / "drills"
 
 
@@ -86,7 +87,7 @@ def refuse_left_behind() -> None:
 
 
 def new_folder(drill: str, seed: int) -> Path:
-    """Return a new folder for a run that begins now; remove the oldest beyond `KEPT`.
+    """Create a directory for a new run, and delete the oldest runs beyond `KEPT`.
 
     Runs that have something to undo, or that a newer Sturdis wrote, are never removed.
 
@@ -126,7 +127,7 @@ def _content(path: Path) -> bytes:
 
 
 def readable_alternative() -> str:
-    """Return advice that names the latest run that this release can report; empty: none."""
+    """Return a hint about the latest run that this version can read, or an empty string."""
     for folder in reversed(_folders()):
         if (folder / RESULT).is_file() and _is_readable(folder):
             command = PLAIN.sturdis("drill report", folder.name)
@@ -159,13 +160,13 @@ def write(folder: Path, stored: StoredRun, survey: Survey | None) -> None:
 
 
 def _write(path: Path, content: bytes) -> None:
-    """Write a file that only this user may read: it names machines and queues."""
+    """Write a file with owner-only permissions, since it contains host and queue names."""
     path.touch(mode=0o600)
     files.write_durably(path, content)
 
 
 def forget_data(folder: Path) -> None:
-    """Remove the server's data from a run's folder; the log of events stays."""
+    """Remove the server's data from a run directory, keeping the event log."""
     shutil.rmtree(folder / RIG, ignore_errors=True)
 
 
@@ -173,7 +174,7 @@ def find(named: str | None) -> Path:
     """Return the folder of a run, given its name, a prefix of its name, or its path.
 
     Args:
-        named: None: the latest run.
+        named: The name, prefix or path, or None for the latest run.
 
     Raises:
         DrillError: `drill.no_run`.
@@ -193,7 +194,7 @@ def find(named: str | None) -> Path:
 
 
 def read(folder: Path) -> tuple[StoredRun, Survey | None]:
-    """Return the result of a run, and the survey of its jobs.
+    """Return a run's stored result and the final scan of its jobs.
 
     Raises:
         DrillError: `drill.log_damaged` or `drill.log_lost`.

@@ -1,4 +1,4 @@
-"""The steps that undo what a drill does, as lines of its undo journal.
+"""Undo steps for drills, and their encoding in the undo journal.
 
 A step is harmless if there is nothing to undo: a process that merely reuses a pid is left alone.
 """
@@ -9,7 +9,7 @@ from sturdis.model import formats
 
 
 class _Step(msgspec.Struct, frozen=True, tag_field="step", forbid_unknown_fields=True):
-    """Something to undo."""
+    """Base class for undo steps."""
 
     def __str__(self) -> str:
         """Return the step as text: `end process 4711`."""
@@ -34,7 +34,7 @@ class ResumeProcess(_Step, frozen=True, tag="resume process"):
 
 
 class Unmount(_Step, frozen=True, tag="unmount"):
-    """Unmount a disk of the drill's own."""
+    """Unmount a disk that the drill mounted."""
 
     path: str
 
@@ -46,14 +46,14 @@ class RemoveFolder(_Step, frozen=True, tag="remove folder"):
 
 
 class RemoveTable(_Step, frozen=True, tag="remove table"):
-    """Remove a table of nftables, with its rules that drop packets."""
+    """Remove an nftables table and its packet-dropping rules."""
 
     family: str
     name: str
 
 
 class RemoveCgroup(_Step, frozen=True, tag="remove cgroup"):
-    """Remove a control group that the drill made; its processes have ended."""
+    """Remove a cgroup that the drill created, after its processes have exited."""
 
     path: str
 
@@ -62,7 +62,7 @@ class SetConfiguration(_Step, frozen=True, tag="set configuration"):
     """Restore a setting with CONFIG SET."""
 
     address: str
-    """Without the password, which comes from REDISCLI_AUTH if one is needed."""
+    """The server address without its password, which is read from REDISCLI_AUTH if needed."""
     name: str
     value: str
 
@@ -148,10 +148,10 @@ def version(journal: bytes) -> int:
 
 
 def still_open(journal: bytes) -> list[StepNoted]:
-    """Return the steps that are still necessary, the last one first.
+    """Return the steps that have not been undone, newest first.
 
-    A last line that is incomplete was never on disk, so nothing was done that it would undo. Lines
-    that are not entries are left out: `damaged` returns them.
+    An incomplete last line is ignored: it was never fsynced, so its change was never made. Invalid
+    lines are skipped here and reported by `damaged`.
     """
     noted: dict[int, StepNoted] = {}
     for entry in map(_decoded, _lines(journal)):
@@ -163,13 +163,12 @@ def still_open(journal: bytes) -> list[StepNoted]:
 
 
 def damaged(journal: bytes) -> list[int]:
-    """Return the numbers of the complete lines that are not entries."""
+    """Return the line numbers of complete lines that cannot be parsed."""
     lines = enumerate(_lines(journal), start=1)
     return [number for number, line in lines if _decoded(line) is None]
 
 
 def _lines(journal: bytes) -> list[bytes]:
-    """Return the complete lines."""
     return journal.split(b"\n")[:-1]
 
 

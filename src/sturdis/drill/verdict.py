@@ -1,10 +1,10 @@
-"""Judges a drill: did it lose any job that it must not have lost?
+"""Evaluate whether a drill lost any jobs that should have survived.
 
-Killing the server loses nothing that it had written to its AOF. But while an fsync is in progress,
-a server acknowledges writes and buffers them for up to 2 s. So a loss is excused only within that
-window before a kill, and only with evidence that names the job: an AOF that lacked it right after
-the kill, or bytes lost in a power cut. Where no file could be read, an fsync that was in progress
-or delayed at the kill excuses it.
+Killing the server does not lose data already written to the AOF. During an fsync, however, the
+server acknowledges writes and buffers them for up to 2s. A loss is therefore tolerated only within
+that window before a kill, and only with evidence for the specific job: it was missing from the AOF
+right after the kill, or was in the bytes lost in a power cut. If no file could be read, an fsync
+that was in progress or delayed at the time of the kill is sufficient.
 """
 
 from collections import Counter
@@ -20,16 +20,16 @@ from sturdis.model.report import SEVERITY, Verdict
 from sturdis.text.units import counted
 
 LEAST_WINDOW = 2000
-"""Milliseconds for which servers hold writes back while an fsync is under way."""
+"""How long a server buffers writes while an fsync is in progress."""
 
 FSYNC_EVERY = 1000
 """Milliseconds between fsyncs with `everysec`, which add to the age of an unsynced write."""
 
 STALLED_CHECKS = 2
-"""Checks until a job without a lock goes to a worker again: one marks it, the next one moves it."""
+"""Stalled checks needed to requeue an unlocked job: one to mark it and one to move it."""
 
 LONGEST_FSYNC = "longest_fsync"
-"""Name of the figure that holds the longest measured fsync, in seconds."""
+"""Name of the metric for the longest measured fsync, in seconds."""
 
 REUSED = "because a worker mistook it for an older job with the same ID"
 """After a rollback BullMQ reuses job ids, and workers identify jobs only by id."""
@@ -49,11 +49,11 @@ class Timing:
     stalled_interval: int = 30_000
     """BullMQ's `stalledInterval`, with its default."""
     longest_fsync: int | None = None
-    """The longest fsync of the server's file during the drill; None: it was not measured."""
+    """Duration of the longest fsync during the drill, or None if not measured."""
 
     @classmethod
     def of(cls, scenario: Scenario, longest_fsync: float | None = None) -> Self:
-        """Return the times of a drill; `longest_fsync` is in seconds, None: not measured."""
+        """Build a drill's timing. `longest_fsync` is in seconds, or None if not measured."""
         load = scenario.load or LoadSpec()
         measured = None if longest_fsync is None else round(longest_fsync * 1000)
         return cls(load.lock_duration, load.stalled_interval, measured)
@@ -70,7 +70,7 @@ class Timing:
 
     @property
     def shortened(self) -> bool:
-        """Whether the times are shorter than BullMQ's own."""
+        """Whether the worker timings are shorter than BullMQ's defaults."""
         return self.settling < DEFAULT_TIMING.settling
 
 
@@ -78,15 +78,15 @@ DEFAULT_TIMING = Timing()
 
 
 Findings = Sequence[tuple[Verdict, str]]
-"""Each reason with its own verdict; the worst comes first, and decides."""
+"""Pairs of verdict and reason, worst first. The first determines the overall verdict."""
 
 
 @dataclass(frozen=True)
 class RunResult:
-    """How the rounds of a run went."""
+    """The raw results of a drill's rounds."""
 
     survey: Survey | None
-    """None: there was no load, or the run ended before its jobs were surveyed."""
+    """The final scan of the jobs, or None if there was no load or the run was aborted."""
     figures: Figures = field(default_factory=dict)
     ended_by: Findings = ()
     """The findings that aborted the run; empty if it completed."""
@@ -99,7 +99,7 @@ class Outcome:
     found: Findings
     figures: Figures = field(default_factory=dict)
     account: Account | None = None
-    """None: the drill has no load, or ended before its jobs were surveyed."""
+    """The job ledger, or None if there was no load or no final scan."""
     timing: Timing = DEFAULT_TIMING
 
     @property
@@ -119,7 +119,7 @@ def not_run(reasons: Iterable[str]) -> Outcome:
 
 
 def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Outcome:
-    """Return the outcome of a run: of its rounds, of the ledger, and of the figures it expects."""
+    """Determine a run's outcome from its rounds, job ledger and expected metrics."""
     timing = Timing.of(scenario, ran.figures.get(LONGEST_FSYNC))
     account = ledger.account(events, ran.survey) if ran.survey else None
     figures = {**ran.figures, **(ledger.figures(account, events) if account else {})}
@@ -127,7 +127,7 @@ def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Out
     if account and ran.survey:
         findings += judge_account(account, ran.survey.at, timing)
         findings += _unexpected(account, scenario.expect, findings)
-    if not ran.ended_by:  # a run that ended early has few figures
+    if not ran.ended_by:  # An aborted run has incomplete metrics.
         findings += judge_figures(figures, scenario.expect.figures)
     if not findings:
         findings = [(Verdict.UNKNOWN, "the drill has no expectations and saw no jobs")]
@@ -135,7 +135,7 @@ def conclude(scenario: Scenario, events: Sequence[Event], ran: RunResult) -> Out
 
 
 def worst_first(found: Iterable[tuple[Verdict, str]]) -> Findings:
-    """Return the findings with the worst verdict first, otherwise in their order."""
+    """Sort findings with the worst verdict first, preserving the order of ties."""
     return tuple(sorted(found, key=lambda finding: SEVERITY.index(finding[0]), reverse=True))
 
 
@@ -144,7 +144,7 @@ def _unexpected(
 ) -> Iterator[tuple[Verdict, str]]:
     """Yield a failure for lost jobs that the fault explains but the drill's file does not allow."""
     if any(verdict is Verdict.FAIL for verdict, _reason in findings):
-        return  # they are reported already
+        return  # A failure has already been reported.
     count = sum(not (loss.mistaken or may_be_lost(loss, expected.lost)) for loss in losses(account))
     if count:
         yield Verdict.FAIL, f"{_lost_jobs(count)} (allowed loss: {expected.lost.value})"
@@ -158,7 +158,7 @@ def _unexpected(
 
 
 def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
-    """Return whether the drill allows a loss of this kind, if evidence excuses it."""
+    """Return whether the drill allows this kind of loss, provided the fault explains it."""
     if allowed is AllowedLoss.ALL:
         return True
     if loss.destroyed is None:
@@ -167,10 +167,10 @@ def may_be_lost(loss: LostJob, allowed: AllowedLoss) -> bool:
 
 
 def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Findings:
-    """Judge the account of a drill whose jobs were surveyed at `surveyed_at` (ms since 1970).
+    """Evaluate the ledger of a drill whose final scan ran at `surveyed_at` (epoch ms).
 
-    Unknown, which is not a pass: no job was acknowledged, the survey came too early, jobs are still
-    pending, or the evidence that would excuse a loss is missing.
+    The verdict is unknown if no job was acknowledged, the scan ran too early, jobs are still
+    pending, or the evidence needed to explain a loss is missing.
     """
     findings = [
         *_too_early(account, surveyed_at, timing),
@@ -186,7 +186,7 @@ def judge_account(account: Account, surveyed_at: int, timing: Timing) -> Finding
 
 
 def settled_at(account: Account, timing: Timing) -> int | None:
-    """Return when a verdict is possible (ms since 1970); None: a fault has not ended."""
+    """Return the earliest time for a verdict (epoch ms), or None if a fault is ongoing."""
     if any(fault.round not in account.served for fault in account.faults):
         return None
     ended = (account.served[fault.round] for fault in account.faults)
@@ -241,7 +241,7 @@ def judge_loss(loss: LostJob, timing: Timing) -> tuple[Verdict, str]:
 
 
 def _judge_named(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    """Judge a lost job that the evidence lists as unwritten, unsynced or unreplicated."""
+    """Evaluate a lost job that is known to have been unwritten, unsynced or unreplicated."""
     cut, fault = loss.cut, _fault(loss, kill)
     oldest, where = timing.window, "before being written to disk"
     if cut:
@@ -264,9 +264,9 @@ def _either_side(fault: str) -> tuple[Verdict, str]:
 
 
 def _judge_by_fsyncs(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict, str]:
-    """Judge a lost job by the server's fsync state, as the AOF was not read after the kill.
+    """Evaluate a lost job from the fsync state, when the AOF was not read after the kill.
 
-    An fsync that was delayed earlier in the server's life is no evidence: it has written since.
+    Earlier delayed fsyncs do not count, because the server has flushed its buffer since then.
     """
     if kill.fsync_pending or kill.late_fsyncs:
         return _judge_by_age(loss, kill, timing)
@@ -303,7 +303,7 @@ def _judge_by_age(loss: LostJob, kill: Killed, timing: Timing) -> tuple[Verdict,
 
 
 def _too_old(loss: LostJob, window: int, fault: str) -> tuple[Verdict, str]:
-    """Judge a lost job older than the window: FAIL, or UNKNOWN if the server was stalled."""
+    """Return FAIL for a job lost outside the window, or UNKNOWN if the server was stalled."""
     cause = f"more than {window / 1000:g}s before {fault}"
     if loss.held > window:
         return Verdict.FAIL, cause

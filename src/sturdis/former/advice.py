@@ -1,4 +1,4 @@
-"""Advice and limits of doctor that were released as constants, and that it no longer uses."""
+"""Unused `doctor` constants, kept for backward compatibility."""
 
 LONGER_LOCKS = (
     "move CPU-bound work to a sandboxed processor, or raise lockDuration above the longest time "
@@ -19,4 +19,4 @@ REMOVE_SECOND = (
     "local more = math.min(waiting, waiting + active - 1) "
     "return more > 0 and redis.call('lrem', KEYS[1], more, ARGV[1]) or 0"
 )
-"""Scripts that earlier releases advised; `queues repair` has taken their place."""
+"""Scripts recommended by earlier versions, superseded by `queues repair`."""

@@ -1,4 +1,4 @@
-"""The `archive` commands for exports with the API of release b8210ee, on top of `backup`."""
+"""Backward-compatible (b8210ee) wrappers for the export mode `archive` commands."""
 
 from collections.abc import Callable, Sequence
 
@@ -16,7 +16,7 @@ def status(output: Output, store: Store, target: TargetRequest | None) -> int:
 
 
 def list_exports(output: Output, store: Store, *, verify: bool = False) -> int:
-    """Print the exports, each read in full with `verify`, and return the exit status."""
+    """List the exports and return the exit code. With `verify`, read each export in full."""
     return (backup.verify if verify else backup.list_points)(output, ExportsBackup(store))
 
 
@@ -28,12 +28,12 @@ def prove(output: Output, store: Store, target: TargetRequest, program: str | No
 def prune(
     output: Output, store: Store, days: float, agree: Callable[[Expired], None], *, dry_run: bool
 ) -> Expired:
-    """Remove the exports that are older than `days`, and warn of those that stay."""
+    """Remove exports older than `days`, and warn about any that must be kept."""
     return backup.prune(output, ExportsBackup(store), days, agree, dry_run=dry_run)
 
 
 def accept(
     output: Output, store: Store, queues: Sequence[str] = (), point: str | None = None
 ) -> None:
-    """Accept the loss of queues, so that their last exports are pruned like the others."""
+    """Acknowledge the loss of queues, so that their last exports can be pruned."""
     backup.accept(output, ExportsBackup(store), queues, point)

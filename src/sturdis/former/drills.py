@@ -1,4 +1,4 @@
-"""The drill functions of the former `sturdis.wiring`, on top of `drill/run`."""
+"""Backward-compatible wrappers for the drill functions of `sturdis.wiring`."""
 
 import tempfile
 from collections.abc import Callable, Mapping
@@ -25,26 +25,26 @@ TEXT = 78
 
 @dataclass(frozen=True)
 class Changes:
-    """Overrides for the file of a drill."""
+    """Overrides for the settings in a drill file."""
 
     seed: int
     rounds: int | None = None
     modules: str | None = None
-    """A folder with the Node BullMQ in its node_modules; None: only Python makes load."""
+    """Directory with BullMQ in its node_modules, or None to generate load only from Python."""
     load: Mapping[str, Any] = field(default_factory=dict)
-    """Fields of the load."""
+    """Overrides for the load settings."""
     scenario: Mapping[str, Any] = field(default_factory=dict)
-    """Other fields of the file."""
+    """Overrides for the other fields of the drill file."""
 
 
 @dataclass(frozen=True)
 class Outcome(verdict.Outcome):
-    """The result of a run, with its phases and its text."""
+    """The result of a run, including its phases."""
 
     phases: tuple[Phase, ...] = ()
 
     def lines(self) -> list[str]:
-        """Return the account and the reasons as text."""
+        """Format the job counts and verdict reasons as lines of text."""
         return list(report.outcome_lines(self))
 
 
@@ -59,7 +59,7 @@ class DrillRequest:
     keep: bool = False
     cluster: ClusterRequest | None = None
     spec: Spec = field(default_factory=Spec)
-    """The spec of the deployment in the cluster."""
+    """The configuration of the deployment in the cluster."""
 
 
 class Hear(Protocol):
@@ -141,7 +141,7 @@ def undo_drills(tell: Callable[[Step], None] = lambda _step: None) -> None:
 
 
 def _choices(request: DrillRequest) -> Choices:
-    """Return the choices, with the cluster of the request as their target."""
+    """Return the drill options, targeting the request's cluster if it has one."""
     choices, cluster = request.choices, request.cluster
     if cluster is None:
         return choices
@@ -154,7 +154,7 @@ def _choices(request: DrillRequest) -> Choices:
         environment=choices.environment or cluster.commands.environment,
     )
     file = Path(choices.spec) if choices.spec else None
-    # Today's drills read the spec from its file: another one would aim them at another deployment.
+    # Drills read the config from its file, so a mismatch would target the wrong deployment.
     if cluster.context is None or load_spec(file, choices.environment) != request.spec:
         raise UsageError(
             "usage",

@@ -1,4 +1,4 @@
-"""A function of the former `sturdis.queues.export` whose parameter has another name today."""
+"""A wrapper that preserves a parameter name from the old `sturdis.queues.export`."""
 
 from pathlib import Path
 
@@ -6,5 +6,5 @@ from sturdis.access.local import files
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable."""
+    """Flush a directory's entries to disk."""
     files.sync_folder(folder)

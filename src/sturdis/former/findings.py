@@ -1,4 +1,4 @@
-"""The released functions that formatted findings. Commands now use `cli/shared/screen.py`."""
+"""Deprecated functions for formatting findings, superseded by `cli/shared/screen.py`."""
 
 import sys
 from collections.abc import Iterable, Sequence
@@ -18,7 +18,7 @@ INDENT = "  "
 
 @dataclass(frozen=True)
 class Entry:
-    """One finding; texts that are empty are left out."""
+    """A finding to display. Empty fields are omitted."""
 
     label: str
     """Its verdict or severity."""
@@ -32,7 +32,7 @@ class Entry:
 def report(
     target: str, summary: str, aside: Iterable[Entry | str], problems: Iterable[Entry]
 ) -> str:
-    """Return a report; the end is what stays on the screen, so the worst problem is last.
+    """Format a report with the worst problem last, where it stays visible on screen.
 
     Args:
         target: What was examined.
@@ -65,7 +65,10 @@ def steps(title: str, commands: Iterable[str]) -> str:
 
 
 def entry(finding: Entry | str, cause_line: int = sys.maxsize) -> str:
-    """Return a finding or a note; long evidence follows a cause that would miss `cause_line`."""
+    """Format a finding or note.
+
+    The cause is printed before the evidence if it would otherwise start after line `cause_line`.
+    """
     if isinstance(finding, str):
         return remarks([finding])
     width, label = columns(sys.stdout), finding.label

@@ -1,4 +1,4 @@
-"""Recovery of lost jobs with the API of release b8210ee, on top of `recover`."""
+"""Backward-compatible (b8210ee) wrappers around `recover` for recovering lost jobs."""
 
 from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
@@ -35,7 +35,7 @@ EVENTS_SCHEMA = ""
 
 
 class Events(events.Events):
-    """The events of one queue since an export. They no longer need a database."""
+    """A queue's events since an export. The database arguments are ignored."""
 
     def __init__(
         self,
@@ -49,10 +49,10 @@ class Events(events.Events):
 
 
 class Recovered(Struct, frozen=True):
-    """The deleted jobs that were found in the archive."""
+    """The deleted jobs that were found in the backup."""
 
     events: Sequence[Event]
-    """The accidents and removals after the point. If there is none, no file was written."""
+    """Bulk deletions and removals after the restore point. If empty, no file was written."""
     start_ms: int
     end_ms: int
     gaps: Sequence[plan.Gap]
@@ -71,7 +71,7 @@ def recover_from_stream(
     tell: Tell = lambda _step: None,
     scratch: Scratch | None = None,
 ) -> Recovered:
-    """Write each job that was deleted after a point into a new export file."""
+    """Write the jobs deleted after a restore point to a new export file."""
     with temporary_folder("undo") as folder:
         search = stream.Search(request, folder, tell, scratch)
         lost = search.follow()
@@ -120,7 +120,7 @@ def recover_from_export(
     *,
     options: Options,
 ) -> list[Outcome]:
-    """Write the jobs of some queues that the server lacks and has not seen run."""
+    """Write the exported jobs that are missing from the server and not known to have run."""
     return exports.find(store, [exports.Part(record, chosen)], link, path, options)
 
 
@@ -131,7 +131,7 @@ def choose(
     wanted: plan.Wanted,
     options: Options,  # noqa: ARG001
 ) -> Record:
-    """Return the export to restore from: the last before the wanted time or mass deletion."""
+    """Return the last export before the requested time or bulk deletion."""
     with temporary_folder("accidents") as folder:
         chooser = choice.Chooser(store, link, names, FolderStore(str(folder)))
         if isinstance(wanted, plan.AtTime) and (time_ms := chooser.last_before(wanted.time_ms)):
@@ -145,7 +145,7 @@ def choose(
 
 
 def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
-    """Return the queues with jobs in an export whose counters have gone back since."""
+    """Return a loss for the non-empty exported queues that have since been deleted, if any."""
     now = {state.name: state.progress for state in queues}
     deleted = [
         state
@@ -162,7 +162,7 @@ def loss_since(record: Record, queues: Sequence[QueueState]) -> Loss | None:
 
 
 def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tuple[Loss, ...]:
-    """Return the job losses that the user has not accepted, including any since the export.
+    """Return the unacknowledged job losses, including any since the export.
 
     `record` describes the export, and `queues` is the server's later state.
     """
@@ -171,7 +171,7 @@ def losses(record: Record, queues: Sequence[QueueState], listing: Listing) -> tu
 
 
 def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None:
-    """Refuse names that an export lacks, with `archive.moment`."""
+    """Raise `archive.moment` if any of the queues is missing from the export."""
     bases = {state.name.base for state in record.queues}
     for name in (queue for queue in names if queue.base not in bases):
         exported = [state.name.short for state in record.queues]
@@ -187,14 +187,14 @@ def require_queues(store: Store, record: Record, names: Sequence[Queue]) -> None
 def decide(
     job: JobLine, last: events.LastEvent, seen: events.Evidence, policy: rules.Policy
 ) -> tuple[rules.Fate, JobLine]:
-    """Return the fate of an exported job, and the line that restores it."""
+    """Decide what to do with an exported job, and return the decision and its restore line."""
     known, job = events.interpret(job, last, seen)
     fate = rules.fate_of(known, policy)
     return fate, rules.returning(job, fate, seen.now_ms)
 
 
 class Missing(Struct, frozen=True):
-    """Jobs of one state of a queue that are missing after a gap."""
+    """Jobs from one queue and state that are missing after a gap in the backup."""
 
     gap: missing.Gap
     queue: Queue
@@ -218,7 +218,7 @@ class Missing(Struct, frozen=True):
 def find_missing(
     request: missing.MissingRequest, live: Link | None, tell: Tell
 ) -> Generator[Missing, None, None]:
-    """Yield the archived jobs that the server lacked after a gap in the archive, oldest first."""
+    """Yield backed-up jobs that were missing from the server after a gap, oldest first."""
     with temporary_folder("missing") as folder:
         path, policy = folder / "missing.jsonl", rules.Policy(removed=True, rerun_active=True)
         groups = missing.search(request, live, None, tell).ids

@@ -1,4 +1,4 @@
-"""Functions of release 0.3.0 that later releases have folded into other code."""
+"""Functions from version 0.3.0, kept for backward compatibility."""
 
 from collections.abc import Container, Sequence
 
@@ -10,7 +10,7 @@ from sturdis.model.replies import Command
 
 
 def incident_key(target: str, deployment: str, incident: str) -> str:
-    """Return the pager's key of an incident, which is the same for every watcher of a server."""
+    """Return an incident's pager key, which is the same for every watcher of a server."""
     return fingerprint(f"{target} {deployment} {incident}")
 
 

@@ -1,4 +1,4 @@
-"""The two steps of `restore --queue` in 0.1, and other parts of its restore of jobs."""
+"""Job restore functions from version 0.1, including both steps of `restore --queue`."""
 
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -58,5 +58,5 @@ def find_conflicts(
     release: int = 0,
     source_db: int | None = None,
 ) -> list[Conflict]:
-    """Return the saved jobs whose ids other jobs have."""
+    """Return the saved jobs whose IDs are in use by other jobs."""
     return planning.plan(link, path, saved, Options(again, release, source_db=source_db)).conflicts

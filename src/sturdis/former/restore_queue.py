@@ -1,4 +1,4 @@
-"""The command-line steps of `restore --queue`, with the API of release b8210ee."""
+"""Backward-compatible (b8210ee) CLI helpers for `restore --queue`."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +23,7 @@ from sturdis.model.bullmq.queues import Queue
 
 @dataclass(frozen=True)
 class Origin:
-    """Where the jobs of an export file came from, for the plan."""
+    """The source of an export file's jobs, as displayed in the restore plan."""
 
     heading: Sequence[str] = ()
     values: Mapping[str, object] = field(default_factory=dict)
@@ -36,7 +36,7 @@ class Origin:
 
 @dataclass(frozen=True)
 class Request:
-    """What is to be restored from exports."""
+    """A request to restore jobs from exports."""
 
     store: Store
     queues: Sequence[Queue]
@@ -49,7 +49,7 @@ class Request:
 def restore_file(
     output: Output, server: Reached, path: Path, origin: Origin, choices: Choices
 ) -> None:
-    """Show what an export file would restore; ask; and restore it."""
+    """Show the restore plan for an export file, ask for confirmation, and restore it."""
     values = {name: value for name, value in vars(origin).items() if name != "recovered"}
     restore_jobs.run(output, server, path, restore_jobs.Origin(**values), choices)
 
@@ -62,7 +62,7 @@ def run(
     *,
     is_current: bool = True,
 ) -> None:
-    """Recover the deleted jobs from the archive, show the plan, and restore them."""
+    """Find the deleted jobs in the backup, show the plan, and restore them."""
     options = Options(request.policy, release=choices.release)
     recovery = recover.Request(
         request.store,
@@ -76,7 +76,7 @@ def run(
 
 
 def run_from_exports(output: Output, request: Request, server: Reached, choices: Choices) -> None:
-    """Take the jobs from an export that the server lacks, show the plan, and restore them."""
+    """Find exported jobs that are missing from the server, show the plan, and restore them."""
     options = Options(request.policy, request.pause, choices.release, request.again)
     recovery = recover.Request(str(request.store), request.queues, request.wanted, options)
     _recover(output, recovery, server, choices)

@@ -1,4 +1,4 @@
-"""Released names of the command line's output code that today's commands do not use."""
+"""Unused CLI output helpers, kept for backward compatibility."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -21,7 +21,7 @@ WIDTHS = {
 
 @contextmanager
 def job_progress(output: Output, template: str) -> Iterator[Callable[[int], None]]:
-    """Yield a callback that shows a job count, which it fills into `template`."""
+    """Yield a callback that displays a job count formatted with `template`."""
     with progress.task(output, template.format(0)) as show:
         yield lambda jobs: show(template.format(jobs))
 
@@ -33,12 +33,12 @@ def queue_names(ctx: object, _parameter: object, typed: str) -> list[str]:  # no
 
 @dataclass
 class LiveLine:
-    """A terminal's line that is overwritten."""
+    """A terminal line that is updated in place."""
 
     is_shown: bool = False
 
     def show(self, text: str) -> None:
-        """Replace the line by `text`."""
+        """Replace the line with `text`."""
         progress.show(text)
         self.is_shown = True
 

@@ -1,4 +1,4 @@
-"""Searches for queues and constants that earlier releases offered, and Sturdis no longer uses."""
+"""Unused queue search functions and constants, kept for backward compatibility."""
 
 import math
 import time
@@ -16,7 +16,7 @@ CLEAN_SEARCH_SECONDS = 10.0
 COMPARISONS = 100_000
 
 LONGEST_OBLITERATE_MS = 1_800_000
-"""How long after a pause a search looked for the end of an obliterate."""
+"""How far past a queue pause to search for the end of an obliterate."""
 
 
 def find_queues(
@@ -30,7 +30,7 @@ def find_queues(
 ) -> FoundQueues:
     """Find the queues of the selected database.
 
-    Those with many jobs are found in the sample already, by the keys of their jobs.
+    Large queues are found in the initial sample through their job keys.
 
     Args:
         link: The connection.
@@ -86,6 +86,6 @@ def find_all(link: Link, seconds: float) -> Names:
 
 
 def look_at_all(link: Link, names: Names) -> Sight:
-    """Return the figures of all queues now."""
+    """Return the current statistics for all queues."""
     with Masters(link) as masters:
         return reading.look_on(masters, names)

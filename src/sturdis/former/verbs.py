@@ -1,4 +1,4 @@
-"""The functions of the former `sturdis.wiring` whose parameters differ from today's."""
+"""Wrappers for the `sturdis.wiring` functions whose signatures have changed."""
 
 import shlex
 from collections.abc import Callable
@@ -108,7 +108,7 @@ class Sized:
 
 
 def sized(spec_file: Path | None = None, environment: str | None = None) -> Sized:
-    """Return the claim of a spec's deployment, and the files that contain its size."""
+    """Return a deployment's volume claim and the files that specify its size."""
     from sturdis.deploy.grow import plan
     from sturdis.model.render import metadata
 
@@ -119,7 +119,7 @@ def sized(spec_file: Path | None = None, environment: str | None = None) -> Size
 
 
 def read_new_password(path: Path) -> str:
-    """Read the password that `up` is to require."""
+    """Read the password to set on the local server."""
     from sturdis.access.local import passwords
 
     return passwords.read_new_password(str(path))

@@ -17,25 +17,25 @@ LOOPBACK = ("127.0.0.1", "::1", "localhost")
 """Host names and addresses of the loopback interface."""
 
 FORMS = "redis://[USER@]HOST[:PORT][/DB], rediss://… for TLS, or unix://[USER@]/PATH[?db=DB]"
-"""The forms of an address, for help."""
+"""The supported URL formats, as shown in help text."""
 
 PASSWORD_VARIABLE = "REDISCLI_AUTH"  # noqa: S105  its name, not its value
-"""Variable with the default password; redis-cli reads it too."""
+"""The environment variable for the default password, which redis-cli also reads."""
 
 TARGET_VARIABLE = "STURDIS_TARGET"
-"""Variable with the default target; `up` sets it for the command that it runs."""
+"""The environment variable for the default Redis URL. `sturdis up` sets it for its command."""
 
 URL_VARIABLE = "REDIS_URL"
-"""Variable with the application's server; the fallback target of read-only commands."""
+"""The environment variable for the application's URL. Read-only commands fall back to it."""
 
 APPLICATION_PASSWORD_VARIABLE = "REDIS_PASSWORD"  # noqa: S105  its name, not its value
-"""Variable with an application's password, where its URL has none."""
+"""The environment variable for the application's password, if its URL has none."""
 
 SENTINELS_VARIABLE = "REDIS_SENTINELS"
-"""Variable with the sentinels that an application asks for the master: HOST:PORT,…"""
+"""The environment variable that lists the sentinels as comma-separated HOST:PORT pairs."""
 
 MASTER_NAME_VARIABLE = "REDIS_MASTER_NAME"
-"""Variable with the name of the master in the sentinels' configuration."""
+"""The environment variable for the Sentinel master name."""
 
 _TLS_SCHEMES = ("rediss", "valkeys")
 _SOCKET_SCHEMES = ("unix", "redis+unix", "redis+socket", "valkey+unix")
@@ -68,7 +68,7 @@ NO_FILES = Tls()
 
 @dataclass(frozen=True)
 class Address:
-    """The address of a Redis, with credentials. Its text never contains the password."""
+    """A Redis address with credentials. Its string form never contains the password."""
 
     host: str
     port: int = DEFAULT_PORT
@@ -83,9 +83,9 @@ class Address:
     tls: Tls | None = None
     """TLS settings; None for a plain connection."""
     is_of_db: bool = field(default=False, compare=False)
-    """Whether a database was named, even 0. Commands then cover only that database."""
+    """Whether a database was specified, even 0. If so, commands cover only that database."""
     lone_user: bool = field(default=False, compare=False)
-    """Whether `username` stood before the @ without a password.
+    """Whether the URL had a single credential before the @, with no separate password.
 
     ioredis reads such a word as the user, redis-cli as the password. While this is set, the word
     is a secret, and the text of the address omits it.
@@ -96,17 +96,17 @@ class Address:
     """The key of the managed provider, if the user or INFO named one; see `providers.of`."""
 
     def reaches(self, host: str, port: int) -> bool:
-        """Return whether this is the address of `host`:`port`, by any name of this machine."""
+        """Return whether this address is `host`:`port`, treating loopback names as equal."""
         same = self.host == host or (self.host in LOOPBACK and host in LOOPBACK)
         return same and self.port == port and not self.path
 
     @property
     def named_db(self) -> int | None:
-        """The database that the address names; None if it covers all."""
+        """The explicitly selected database, or None if the address covers all databases."""
         return self.db if self.is_of_db or self.db else None
 
     def with_db(self, db: int | None) -> "Address":
-        """Return the address with another database; None: unchanged."""
+        """Return a copy with another database, or this address if `db` is None."""
         return self if db is None else replace(self, db=db, is_of_db=True)
 
     def without_db(self) -> "Address":
@@ -155,7 +155,7 @@ class Sentinels:
 
 
 class _InvalidError(Exception):
-    """Why a text is not an address. It quotes nothing of the text, which may hold a password."""
+    """An invalid address. The message never quotes the input, which may contain a password."""
 
 
 _ANY_SCHEME = "|".join(map(re.escape, sorted(SCHEMES, key=len, reverse=True)))
@@ -193,11 +193,12 @@ def has_scheme(word: str) -> bool:
 def covering(printed: str, databases: Collection[int] = ()) -> str:
     """Return a target URL that covers all of `databases`, dropping its database if needed.
 
-    Empty `databases` means all. A target that is no URL, such as a placeholder, is unchanged.
+    An empty `databases` means all databases. A value that is not a URL, such as a placeholder, is
+    returned unchanged.
     """
     if not has_scheme(printed):
         return printed
-    server = parse(printed).with_lone_word_as_user()  # it was printed, so it is no password
+    server = parse(printed).with_lone_word_as_user()  # a printed URL never has a password
     return (
         printed if not server.is_of_db or {*databases} == {server.db} else str(server.without_db())
     )
@@ -214,7 +215,7 @@ def resembles_address(word: str) -> bool:
 
 
 def from_host_and_port(host: str | None, port: str | None) -> str:
-    """Return the address that REDIS_HOST and REDIS_PORT name; either may be unset.
+    """Build a URL from REDIS_HOST and REDIS_PORT, either of which may be unset.
 
     Kubernetes sets REDIS_PORT to tcp://IP:PORT in every pod of a namespace that has a Service
     named redis. Its IP counts only without REDIS_HOST. A REDIS_HOST with a port keeps that.
@@ -343,7 +344,7 @@ def _socket_path(path: str) -> str:
 
 
 def _options(query: str) -> Mapping[str, str]:
-    """Return the options of a URL. Like ioredis, callers ignore those that they do not know."""
+    """Parse a URL's query string. Like ioredis, callers ignore unknown options."""
     if "#" in query.removesuffix("#"):
         raise _InvalidError("the options contain a #. Write it as %23")
     query = query.removeprefix("?").removesuffix("#")

@@ -20,14 +20,14 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     run_id: str
     """Identifies the server process that lacked the jobs."""
     time_ms: int
-    """When it got its `state`."""
+    """When the restore entered its current state, in Unix milliseconds."""
     state: Literal["started", "restored", "skipped", "failed"]
     cause: Literal["restart", "failover"]
     losses: tuple[str, ...]
     """The IDs of the losses, as `--loss` takes them."""
     queues: tuple[Queue, ...] = ()
     jobs: int = 0
-    """The unfinished jobs that were restored. In the other states, those that were lost."""
+    """The number of unfinished jobs restored, or lost if the state is not "restored"."""
     schedulers: int = 0
     were_active: int = 0
     """How many of the restored jobs were active, and so run again."""
@@ -43,7 +43,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
     finished: int = 0
     """The completed and failed jobs that were restored."""
     may_have_run: int = 0
-    """The unfinished jobs that were withheld, and remain an open loss."""
+    """The number of unfinished jobs that were not restored because they may have run."""
     unobserved_ms: int = 0
     """How long the old server may have worked without being backed up."""
     doubtful_until_ms: int = 0
@@ -57,16 +57,16 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
 
     @property
     def needs_person(self) -> bool:
-        """Whether it has left lost jobs for somebody to restore or acknowledge."""
+        """Whether lost jobs remain that must be restored or acknowledged manually."""
         return self.state in ("skipped", "failed") or self.may_have_run > 0
 
     def is_recent(self, now_ms: int) -> bool:
-        """Return whether it is worth mentioning beside the current state of the backup."""
+        """Return whether the restore is recent enough to show in the backup status."""
         return now_ms - self.time_ms <= RECENT_MS
 
     @property
     def summary(self) -> str:
-        """One sentence, without its period."""
+        """A one-sentence summary, without a trailing period."""
         jobs = units.counted(self.jobs, "job") if self.losses else "the settings and finished jobs"
         # After a partial restore, some of the queues may have got no job back.
         is_partial = self.state == "restored" and self.reason
@@ -82,7 +82,7 @@ class AutoRestore(Struct, frozen=True, kw_only=True):
 
     @property
     def details(self) -> list[str]:
-        """Further sentences on a finished restore."""
+        """Additional sentences that describe a finished restore."""
         counts = (
             (self.schedulers, "Schedulers restored: {}."),
             (self.finished, "Completed and failed jobs restored: {}."),

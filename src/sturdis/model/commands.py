@@ -1,4 +1,4 @@
-"""Commands that are suggested to the user, for the same target.
+"""Builds the shell commands that are suggested to the user.
 
 They contain names from servers, files and clusters, where a queue may be called `$(reboot)`. This
 is the only place that quotes them for the shell, and keeps them from being read as options.
@@ -19,13 +19,13 @@ key_options: list[tuple[str, str]] = []
 SAVED_JOBS = "saved-jobs.jsonl"
 
 WITH_TARGET = ("advise", "cli", "copy", "doctor", "probe", "queues", "verify", "watch")
-"""Verbs that take a target and the options to reach it."""
+"""Subcommands that accept a Redis URL and connection options."""
 
 WITH_ADDRESS = ("connect", "down", *WITH_TARGET)
-"""Verbs that take a target."""
+"""Subcommands that accept a Redis URL."""
 
 WITH_NAMESPACE = (*WITH_ADDRESS, "apply", "archive", "grow", "migrate", "restore")
-"""Verbs that take `-n`."""
+"""Subcommands that accept `-n`."""
 
 WITH_CONTEXT = (
     "advise",
@@ -43,10 +43,10 @@ WITH_CONTEXT = (
     "verify",
     "watch",
 )
-"""Verbs that take `--context`."""
+"""Subcommands that accept `--context`."""
 
 WITH_SPEC = (*WITH_CONTEXT, "render", "up")
-"""Verbs that take `--spec` and `--env`."""
+"""Subcommands that accept `--spec` and `--env`."""
 
 _TAKE_KEYS = ("archive", "restore")
 _TAKE_NAMES = ("probe", "queues")
@@ -72,7 +72,7 @@ _FILE_TOOLS = ("cd", "chmod", "chown", "cp", "ln", "mkdir", "mv", "rm")
 
 
 def shell_command(*words: str) -> str:
-    """Return the words as one line, quoted for the shell; on Windows, for PowerShell.
+    """Join arguments into a command line, quoted for the shell (PowerShell on Windows).
 
     Unprintable characters use the $'...' form of bash, ksh and zsh. Other shells read that as a
     different, harmless name.
@@ -88,7 +88,7 @@ def shell_command(*words: str) -> str:
 
 
 def powershell_command(*words: str) -> str:
-    """Return a command that PowerShell reads back as these words, on one line."""
+    """Join arguments into a single command line, quoted for PowerShell."""
     line = " ".join(map(_for_powershell, words))
     # Without `&`, PowerShell reads a quoted program name as a string.
     return f"& {line}" if words[1:] and line[0] in "'\"" else line
@@ -98,7 +98,7 @@ def _for_powershell(word: str) -> str:
     word = word.replace("\0", "\\x00")
     if _PLAIN_IN_POWERSHELL.fullmatch(word):
         return word
-    # PowerShell takes typographic quotation marks for plain ones.
+    # PowerShell treats typographic quotation marks like plain ones.
     if word.isprintable():
         return "'" + re.sub("['\u2018-\u201b]", r"\g<0>\g<0>", word) + "'"
     escaped = re.sub('[`$"\u201c-\u201e]', r"`\g<0>", word)
@@ -118,7 +118,7 @@ def _powershell_escape(character: str) -> str:
 
 
 def is_misread(name: str) -> bool:
-    """Return whether an argument needs `--` before it, lest it be read as an option or target."""
+    """Return whether an argument could be mistaken for an option or a Redis URL."""
     return name.startswith("-") or has_scheme(name) or resembles_address(name)
 
 
@@ -168,7 +168,7 @@ def _escape_arguments(verb: str, words: Sequence[str]) -> Sequence[str]:
 
 
 def _argument_positions(verb: str, words: Sequence[str]) -> list[int]:
-    """Return the positions of the words that are neither options nor their values."""
+    """Return the indexes of the positional arguments."""
     positions: list[int] = []
     is_value = False
     for index, word in enumerate(words):
@@ -201,7 +201,7 @@ class Commands:
     """Composes commands for the same target; none contains a password."""
 
     address: str | None = None
-    """The target to name in commands; None if they find it by default."""
+    """The Redis URL to include in commands, or None if the default applies."""
     password_file: str | None = None
     """The value of --password-file; `-` asks for the password."""
     tls: Tls = NO_FILES
@@ -220,13 +220,13 @@ class Commands:
     saved_jobs: str = SAVED_JOBS
     """The file into which advice exports the jobs before a risky step."""
     implied: "tuple[str | None, Commands] | None" = None
-    """An address from `.env`, and the shorter commands with which a read finds it again."""
+    """An address from `.env`, and a builder that omits it from read-only commands."""
 
     def sturdis(self, verb: str, *words: str) -> str:
         """Return a Sturdis command; `verb` includes the subcommand, as in `queues clean`.
 
-        A name or path among the words stays one, whatever it looks like. Where an optional name
-        could be spelled like an option, as the second of two job ids, pass it through `literally`.
+        Names and paths are escaped so that they are not parsed as options. If an optional name,
+        such as a second job ID, could look like an option, pass it through `literally`.
         """
         if self.implied and self.implied[0] == self.address and _reads_dotenv(verb, words):
             return self.implied[1].sturdis(verb, *words)
@@ -262,7 +262,7 @@ class Commands:
         return self.sturdis("cli", *(() if db is None else ("--db", str(db))), *words)
 
     def kubectl(self, *words: str, namespace: str | None = None) -> str:
-        """Return a command of kubectl.
+        """Return a kubectl command line.
 
         Args:
             words: The words after its options.
@@ -307,7 +307,7 @@ def _reads_dotenv(verb: str, words: Sequence[str]) -> bool:
 
 
 def option_words(options: Mapping[str, str | None]) -> list[str]:
-    """Return the options that have a value as words of a command."""
+    """Convert options to command-line arguments, skipping options without a value."""
     return [word for option, value in options.items() if value for word in (option, value)]
 
 

@@ -1,4 +1,4 @@
-"""Facts about a running Redis, which the checks judge.
+"""Facts collected from a running Redis server for the checks to evaluate.
 
 A fact that could not be collected is `Unseen`, and makes the check that needs it unknown.
 """
@@ -97,7 +97,7 @@ class NoScrape(Struct, frozen=True):
     url: str
     reason: str
     timed_out: bool = False
-    """Whether it was too slow."""
+    """Whether the request timed out."""
 
 
 class Scrape(Struct, frozen=True):
@@ -114,7 +114,7 @@ class OldSnapshot(Struct, frozen=True):
     copy: str
     """An unused path beside it, for a backup."""
     keys: int | None = None
-    """Keys in its first database; None: not known."""
+    """The number of keys in its first database, or None if unknown."""
     is_left_out: bool = False
     """Whether it has keys that the server's new append-only file lacks."""
 
@@ -122,7 +122,7 @@ class OldSnapshot(Struct, frozen=True):
     def keep(self) -> str:
         """The shell command that backs it up; running it twice keeps the first backup.
 
-        A snapshot is replaced as a whole, so another link to it is a copy, and needs no room.
+        Snapshots are replaced atomically, so a hard link serves as a copy and uses no extra space.
         """
         test_exists = shell_command("test", "-e", self.copy)
         return f"{test_exists} || {shell_command('ln', self.path, self.copy)}"
@@ -251,7 +251,7 @@ class SentinelView(Struct, frozen=True):
     trouble: str = ""
     """Why the sentinel could not be queried; empty if it answered."""
     master: str = ""
-    """HOST:PORT of the master that it names."""
+    """The HOST:PORT of the master that this sentinel reports."""
     agreement: str = ""
     """Its reply to SENTINEL CKQUORUM: `OK …`, or what is missing for a failover."""
     down_after: int = 0
@@ -265,11 +265,11 @@ class ReplicaView(Struct, frozen=True):
 
     address: str
     trouble: str = ""
-    """Why it cannot be promoted; empty: it can."""
+    """Why the replica cannot be promoted, or an empty string if it can."""
 
 
 class SentinelFacts(Struct, frozen=True):
-    """The sentinels that watch over a server, and the replicas that they know."""
+    """The sentinels that monitor a server, and their known replicas."""
 
     master_name: str
     sentinels: tuple[SentinelView, ...]
@@ -299,16 +299,16 @@ class ServerFacts(Struct, frozen=True):
     sample: KeySample | Unseen
     queues: "Sequence[QueueSnapshot] | Unseen"
     restarted: Restarted | Refused | NotVisible | Unseen | None = None
-    """None: no restart was requested."""
+    """The result of the restart test, or None if it was not requested."""
     cluster: "ClusterFacts | None" = None
     """The Kubernetes objects around it; None if it was not reached with --context."""
     sentinels: SentinelFacts | None = None
     """Its sentinels; None if none is known."""
     changes: SettingChanges = SettingChanges()
     slots: SlotMap | Unseen | None = None
-    """The slots of a Redis or Valkey Cluster; None: the server is not part of one."""
+    """The slots of a Redis or Valkey Cluster, or None for a standalone server."""
     has_spec: bool = True
-    """Whether a spec describes the server. Without one, nothing is compared with a spec."""
+    """Whether there is a config file to compare the server with."""
     coverage: Coverage = Coverage()
     """How much of this server the search for `queues` has seen."""
     unreached: Mapping[str, str] = field(default_factory=dict)
@@ -318,11 +318,11 @@ class ServerFacts(Struct, frozen=True):
     writes_paused: bool = False
     """Whether writes were seen to be paused, as by CLIENT PAUSE."""
     is_watched: bool | None = None
-    """Whether a sentinel is connected to it; None: not known, or no advice depends on it."""
+    """Whether a sentinel is connected, or None if that is unknown or irrelevant."""
     needs_tags: bool = False
-    """Whether it is no cluster but still needs hash tags in queue names, as Dragonfly may."""
+    """Whether queue names need hash tags even without cluster mode, as Dragonfly may require."""
     provider: Provider | None = None
-    """The managed service that runs it; None: none is recognised."""
+    """The managed service that runs the server, or None if none was detected."""
 
     @property
     def seen_info(self) -> Mapping[str, str]:
@@ -340,7 +340,7 @@ class PingFromPod(Struct, frozen=True):
     reply: str
     """The reply, or the error of redis-cli."""
     resolved: str
-    """The address that the name resolves to; empty: the image has no program to show it."""
+    """The resolved address, or empty if the image has no DNS lookup tool."""
 
 
 class ClusterFacts(Struct, frozen=True):
@@ -368,7 +368,7 @@ class ClusterFacts(Struct, frozen=True):
     """The Prometheus and PrometheusAgent objects of all namespaces."""
     namespace_labels: Mapping[str, str] | Unseen = Unseen("the namespace was not read")
     nodes: Mapping[str, str] | Unseen = Unseen("the pods were not read")
-    """With sentinels, the node of each server's pod that has one."""
+    """The node of each scheduled server pod, in a Sentinel deployment."""
     node_down_policy: Manifest | NotVisible | Unseen = Unseen("Longhorn's policy was not read")
     """With `pod.lostNodeSeconds`, Longhorn's Setting for the pods on a node that is down."""
     open_transaction: str | Unseen = ""

@@ -1,4 +1,4 @@
-"""Format versions of what Sturdis stores; docs/upgrading.md.
+"""Versioning of the stored data formats. See docs/upgrading.md.
 
 Each stored JSON object has the field `format`. Without it, the version is the first. Readers check
 the version before they decode anything else, so that a newer format is never taken for damage.
@@ -12,7 +12,7 @@ import msgspec
 from sturdis.errors import FormatError
 
 FIRST = 1
-"""The version of everything that was stored without one."""
+"""The format version assumed for data without a version field."""
 
 _T = TypeVar("_T")
 

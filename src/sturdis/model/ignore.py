@@ -1,4 +1,4 @@
-"""The findings that a user has accepted: `--ignore ID[:QUEUE]`, and `ignore` in the spec."""
+"""Rules for ignoring findings, from `--ignore ID[:QUEUE]` or `ignore` in the config file."""
 
 import re
 from collections.abc import Iterable, Sequence
@@ -9,23 +9,23 @@ from msgspec import Struct
 from sturdis.errors import UsageError
 
 UNSEEN = "unseen."
-"""Prefix of an id that accepts a check which could not run, but not one that fails."""
+"""The ID prefix that ignores a check when it cannot run, but not when it fails."""
 
 _ID = re.compile(r"[a-z*][a-z0-9_.*]*")
 
 
 class Rule(Struct, frozen=True):
-    """One accepted kind of finding. In both parts, `*` stands for any text."""
+    """A rule that ignores one kind of finding. Both fields support the `*` wildcard."""
 
     id: str
     queue: str = ""
-    """A name under any prefix, or PREFIX:NAME; empty: any queue, or none."""
+    """A queue name under any prefix, or PREFIX:NAME. If empty, the queue is not checked."""
 
     def __str__(self) -> str:
         return f"{self.id}:{self.queue}" if self.queue else self.id
 
     def matches(self, ids: Iterable[str], queue: str = "", prefix: str | None = None) -> bool:
-        """Return whether it accepts a finding that is known by any of `ids`."""
+        """Return whether the rule matches a finding with any of these IDs."""
         if not any(fnmatchcase(finding_id, self.id) for finding_id in ids):
             return False
         if not self.queue:
@@ -36,7 +36,7 @@ class Rule(Struct, frozen=True):
 
 
 class Rules(Struct, frozen=True):
-    """All rules of `--ignore` and of the spec."""
+    """The combined rules from `--ignore` and the config file."""
 
     rules: Sequence[Rule] = ()
 
@@ -45,16 +45,16 @@ class Rules(Struct, frozen=True):
         return Rules((*self.rules, *parse(texts).rules))
 
     def accept(self, ids: Sequence[str], queue: str = "", prefix: str | None = None) -> bool:
-        """Return whether any rule accepts a finding."""
+        """Return whether any rule matches a finding."""
         return any(rule.matches(ids, queue, prefix) for rule in self.rules)
 
     def accept_unseen(self, name: str) -> bool:
-        """Return whether a rule accepts that the check `name` could not run."""
+        """Return whether a failure to run the named check is ignored."""
         return self.accept(unseen_ids(name))
 
 
 def unseen_ids(name: str) -> tuple[str, str]:
-    """Return the ids that accept that the check `name` could not run."""
+    """Return the rule IDs that match a failure to run the named check."""
     return f"{UNSEEN}{name}", name
 
 
@@ -73,7 +73,7 @@ def objection(text: str) -> str:
 
 
 def parse(texts: Iterable[str]) -> Rules:
-    """Return the rules that texts of the form `ID[:QUEUE]` state; a lone text is one rule.
+    """Parse `ID[:QUEUE]` strings into rules. A single string is also accepted.
 
     Raises:
         UsageError: `usage`: a text is no rule. It is not repeated, as it may be an address.

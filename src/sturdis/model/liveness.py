@@ -1,4 +1,4 @@
-"""When a server is alive or ready: its replies to PING, and the time limits."""
+"""Liveness and readiness rules for a server, and the related timeouts."""
 
 from msgspec import Struct
 
@@ -68,17 +68,17 @@ def most_behind(max_loss: float) -> float:
 
 
 def start_budget(maxmemory: int) -> float:
-    """Return the seconds allowed until ready, from 60 to a day."""
+    """Return the startup timeout in seconds, between one minute and one day."""
     loading = maxmemory / LOAD_BYTES_PER_SECOND
     return min(max(START_SECONDS, START_MARGIN * loading), DAY_SECONDS)
 
 
 SPARE_PROBES = 3
-"""Missed probes that are tolerated beyond those which the longest script explains."""
+"""Extra missed probes to tolerate on top of the longest script's duration."""
 
 
 def silent_probes(longest_script: int) -> int:
-    """Return the probes in a row without a reply after which a server is dead.
+    """Return the number of consecutive missed probes after which a server counts as dead.
 
     Args:
         longest_script: Seconds for which it may run a script without answering.

@@ -18,7 +18,7 @@ class Kind(Struct, frozen=True):
     """A kind of Kubernetes object."""
 
     group: str
-    """Empty: the core group."""
+    """The API group, or an empty string for the core group."""
     version: str
     kind: str
     plural: str
@@ -82,12 +82,12 @@ class Ref(Struct, frozen=True):
 
 
 def class_of(claim: Manifest | None) -> str:
-    """Return the name of a claim's StorageClass; empty: it has none."""
+    """Return the name of a claim's StorageClass, or an empty string if it has none."""
     return str((claim or {"spec": {}})["spec"].get("storageClassName") or "")
 
 
 def claims_of(pod_spec: Mapping[str, Any]) -> dict[str, str]:
-    """Return the claim of each volume of a pod that has one, by the name of the volume."""
+    """Map a pod's volume names to their PersistentVolumeClaim names."""
     return {
         volume["name"]: volume["persistentVolumeClaim"]["claimName"]
         for volume in pod_spec.get("volumes") or ()
@@ -103,7 +103,7 @@ def selects(service: Manifest, pod: Manifest) -> bool:
 
 
 def readiness(manifest: Manifest) -> Manifest:
-    """Return the condition Ready of a pod or node; empty: it has none."""
+    """Return the Ready condition of a pod or node, or an empty dict if it has none."""
     conditions = (manifest.get("status") or {}).get("conditions") or ()
     return next((condition for condition in conditions if condition["type"] == "Ready"), {})
 
@@ -256,11 +256,11 @@ CLOSED = frozenset({"data", "limits", "matchLabels", "nodeSelector", "requests",
 """Mappings in which an additional entry is drift, since only the owner fills them in."""
 
 DRIFT_SHOWN = 60
-"""Characters of a value that a message shows."""
+"""The maximum length of a value in a drift message."""
 
 
 class Drift(Struct, frozen=True):
-    """A field that differs from the wanted object."""
+    """A field whose live value differs from the desired value."""
 
     path: str
     """In the form of `field_name`."""
@@ -317,7 +317,7 @@ LAST_APPLIED = "kubectl.kubernetes.io/last-applied-configuration"
 """Annotation of kubectl with a copy of the whole object, which may contain passwords."""
 
 LINES_SHOWN = 12
-"""Lines of a text's difference that are shown; further ones are counted."""
+"""The maximum number of diff lines shown. The rest are only counted."""
 
 CONTEXT_CHARACTERS = 24
 """How much of two long values is shown before their first difference."""
@@ -351,7 +351,7 @@ class Change(Struct, frozen=True):
     before: str
     after: str
     lines: tuple[str, ...] = ()
-    """The difference of a text of several lines: `- …` and `+ …`."""
+    """The diff lines of a multiline value, prefixed with `-` or `+`."""
 
     def __str__(self) -> str:
         if not self.lines:

@@ -37,7 +37,7 @@ _RESTARTS_CLIENTS = re.compile(
 
 
 def may_empty(step: str) -> str:
-    """Mark a step of advice as one after which the server may be empty.
+    """Add a warning that a suggested step may wipe the server's data.
 
     The mark ends the step's first line, so that it never becomes part of a command below.
     """
@@ -68,7 +68,7 @@ def saving_first(do: str, commands: Commands) -> str:
 
 
 def cure_first(step: str, commands: Commands) -> str:
-    """Return `saving_first` for one step that has no command to paste, with that step on top."""
+    """Append export and restore instructions to a single risky step that has no command."""
     if MAY_EMPTY not in step:
         return step
     _save, export, _step, *restore = saving_first(step, commands).split("\n")

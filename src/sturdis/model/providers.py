@@ -13,7 +13,7 @@ from sturdis.model.address import Address
 from sturdis.model.precautions import MAY_EMPTY, may_empty
 
 VARIABLE = "STURDIS_PROVIDER"
-"""Variable that names the provider where neither the host name nor INFO reveals it."""
+"""The environment variable that sets the provider if it cannot be detected automatically."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class Provider:
     mark: tuple[str, str] | None = None
     """A field of INFO and a substring of its value, which identify the provider."""
     refuses: tuple[str, ...] = ()
-    """The commands that the provider refuses, of those that Sturdis would send or advise."""
+    """Commands that Sturdis would send or suggest, but that the provider blocks."""
     bills_commands: bool = False
     """Whether each command costs money or quota, on some plans at least."""
     is_container: bool = False
@@ -45,7 +45,7 @@ class Provider:
     shows_some_settings: bool = False
     """Whether CONFIG works for a few settings, although `refuses` lists it for the others."""
     info_omits: tuple[str, ...] = ()
-    """Fields that its INFO is known to lack, of those that the checks read."""
+    """INFO fields that the checks read, but that the provider is known to omit."""
 
     @property
     def more_durable(self) -> str:
@@ -230,7 +230,7 @@ BY_KEY: Mapping[str, Provider] = {provider.key: provider for provider in PROVIDE
 
 
 def of_host(host: str) -> Provider | None:
-    """Return the provider that a host name belongs to; nothing is resolved."""
+    """Return the provider that matches a host name, without a DNS lookup."""
     name = host.lower().removesuffix(".")
     return next(
         (

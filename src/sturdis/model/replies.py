@@ -1,4 +1,4 @@
-"""Replies of a Redis server as values and as text, and the fields of `INFO`."""
+"""Convert and format Redis replies, and parse `INFO` output."""
 
 from collections.abc import Mapping, Sequence
 
@@ -12,7 +12,7 @@ class ErrorReply(Struct, frozen=True):
 
     @property
     def forbidden(self) -> bool:
-        """Whether the ACL forbids this user the command or its keys."""
+        """Whether the ACL denied access to the command or its keys."""
         return any(sign in self.text for sign in _FORBIDDEN)
 
     @property
@@ -30,17 +30,17 @@ Reply = bytes | int | None | ErrorReply | Sequence["Reply"]
 """A reply of RESP2. Status replies and strings are both bytes."""
 
 Command = Sequence[str | bytes | int]
-"""The words of a command."""
+"""A command name followed by its arguments."""
 
 CLIENT_NAME = "sturdis"
-"""The name of our connections, by which `doctor` tells them from the application's."""
+"""The client name that lets `doctor` distinguish our connections from the application's."""
 
 STATUS = (b"OK", b"PONG", b"QUEUED")
 """Replies that are shown without quotes, as redis-cli does."""
 
 
 _FORBIDDEN = ("NOPERM", "can't run this command", "ACL failure in script", "no permissions to")
-"""Parts of error replies to a command that the ACL forbids, also within a script."""
+"""Substrings that identify ACL errors, including errors raised inside scripts."""
 
 _UNKNOWN = ("unknown command", "unknown subcommand", "command is not available")
 """Parts of error replies to an unknown or renamed command."""
@@ -64,28 +64,28 @@ def text(reply: Reply) -> str:
 
 
 def array(reply: Reply) -> tuple[Reply, ...]:
-    """Return the elements of an array; empty: the reply is not an array."""
+    """Return the elements of an array reply, or an empty tuple for any other reply."""
     return reply if isinstance(reply, tuple) else ()
 
 
 def strings(reply: Reply) -> tuple[bytes, ...]:
-    """Return the strings in an array; empty: the reply is not an array."""
+    """Return the byte strings in an array reply, or an empty tuple for any other reply."""
     return tuple(item for item in array(reply) if isinstance(item, bytes))
 
 
 def mapping(reply: Reply) -> dict[bytes, bytes]:
-    """Return the names and values that alternate in an array, as in a reply to HGETALL."""
+    """Convert an array of alternating keys and values, such as an HGETALL reply, to a dict."""
     words = strings(reply)
     return dict(zip(words[::2], words[1::2], strict=True))
 
 
 def texts(reply: Reply) -> tuple[str, ...]:
-    """Return the strings in an array as text; empty: the reply is not an array."""
+    """Decode the strings in an array reply. Return an empty tuple for any other reply."""
     return tuple(map(text, strings(reply)))
 
 
 def count(reply: Reply) -> int:
-    """Return a reply as a whole number; 0: it is not one."""
+    """Return a reply as an integer, or 0 if it is not numeric."""
     if isinstance(reply, bytes) and reply.isdigit():
         return int(reply)
     return reply if isinstance(reply, int) else 0
@@ -163,7 +163,7 @@ def _quoted(value: bytes) -> str:
 
 
 def parse(text: str) -> dict[str, str]:
-    """Return the fields in the text of `INFO`."""
+    """Parse `INFO` output into a dict."""
     lines = (line for line in text.splitlines() if line and not line.startswith("#"))
     return dict(line.split(":", 1) for line in lines if ":" in line)
 
@@ -174,7 +174,7 @@ def parts(value: str, between: str = ",") -> dict[str, str]:
 
 
 def number(fields: Mapping[str, str], name: str) -> int:
-    """Return a field as a whole number; 0: it is missing, or not a number."""
+    """Return a field as an integer, or 0 if it is missing or not numeric."""
     value = fields.get(name, "")
     return int(value) if value.isdecimal() else 0
 
@@ -185,7 +185,7 @@ def counted_memory(fields: Mapping[str, str]) -> int:
 
 
 def key_count(fields: Mapping[str, str]) -> int | None:
-    """Return the keys in all databases, from the fields of INFO; None: it lists no database."""
+    """Return the total key count from INFO, or None if no database is listed."""
     counts = [number(parts(text), "keys") for name, text in fields.items() if name[:2] == "db"]
     return sum(counts) if counts else None
 
@@ -193,12 +193,12 @@ def key_count(fields: Mapping[str, str]) -> int | None:
 def fields_expire(fields: Mapping[str, str]) -> bool:
     """Return whether INFO shows hash fields with their own expiry (HEXPIRE)."""
     databases = (parts(text) for name, text in fields.items() if name[:2] == "db")
-    names = ("subexpiry", "keys_with_volatile_items")  # of Redis, of Valkey
+    names = ("subexpiry", "keys_with_volatile_items")  # Redis and Valkey, respectively
     return any(number(database, name) for database in databases for name in names)
 
 
 def errors(fields: Mapping[str, str], word: str) -> int:
-    """Return how many error replies the server counted that begin with `word`."""
+    """Return the number of error replies with the prefix `word`, from INFO errorstats."""
     return number(parts(fields.get(f"errorstat_{word}", "")), "count")
 
 

@@ -1,4 +1,4 @@
-"""Reports: findings of checks, and the verdict over them."""
+"""Check results and the report that summarizes them."""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -18,8 +18,9 @@ logger = Logger(__name__)
 class Verdict(Enum):
     """The result of a check.
 
-    `UNKNOWN`: it could not be determined, which is not a pass. `NOT_APPLICABLE`: there is nothing
-    to check, or nothing that can be seen from here: docs/decisions/checks.md#not-applicable.
+    `UNKNOWN` means the result could not be determined, and does not count as a pass.
+    `NOT_APPLICABLE` means there is nothing to check, or it cannot be observed from here. See
+    docs/decisions/checks.md#not-applicable.
     """
 
     PASS = "pass"  # noqa: S105  not a password
@@ -74,41 +75,41 @@ class Finding(Struct, frozen=True):
     check: str
     """The check's id in docs/checks.md."""
     promise: str
-    """What should hold."""
+    """The condition that the check expects to be true."""
     seen: str
     """The evidence."""
     verdict: Verdict
     why: str
     """Why the finding matters."""
     do: str
-    """What to type next; empty: nothing."""
+    """The suggested next step, or empty if there is none."""
     problem: str = ""
     """The headline to show if the check does not pass."""
     queue: str = ""
-    """The name of the queue that it is about; empty: no single one."""
+    """The affected queue, or empty if the finding is not specific to one queue."""
     prefix: str | None = None
     db: int | None = None
     parts: tuple["Finding", ...] = ()
-    """If the check judges queues one by one, a finding for each that does not pass."""
+    """For per-queue checks, a finding for each queue that did not pass."""
     accepted: bool = False
-    """Whether the user has accepted it, so that its verdict sets no status."""
+    """Whether the user has ignored this finding, so that it does not affect the exit code."""
     cause: str = ""
     """The id of another check that explains this result; empty if there is none."""
     loses_jobs: bool = False
-    """Whether it is a failure that shows that the server can lose jobs."""
+    """Whether this failure means that the server can lose jobs."""
 
     @property
     def ids(self) -> tuple[str, ...]:
-        """The ids that `--ignore` can name to accept this finding."""
+        """The IDs that can be passed to `--ignore` to ignore this finding."""
         return unseen_ids(self.check) if self.verdict is Verdict.UNKNOWN else (self.check,)
 
 
 PARTS_SHOWN = 5
-"""Queues whose evidence a finding repeats; further ones are counted."""
+"""Maximum number of queues described in a finding. The rest are only counted."""
 
 
 def accept(finding: Finding, rules: Rules) -> Finding:
-    """Return a finding marked as accepted, or else without the evidence of accepted queues."""
+    """Mark a finding as ignored if the rules match, or drop the evidence for ignored queues."""
     if finding.verdict in (Verdict.PASS, Verdict.NOT_APPLICABLE):
         return finding
     parts = tuple(accept(part, rules) for part in finding.parts)
@@ -124,7 +125,7 @@ def accept(finding: Finding, rules: Rules) -> Finding:
 
 
 class Report(Struct, frozen=True):
-    """All findings on one target."""
+    """All findings for one server."""
 
     target: str
     findings: Sequence[Finding]
@@ -137,7 +138,7 @@ class Report(Struct, frozen=True):
 
     @property
     def accepted(self) -> list[Finding]:
-        """The accepted findings; of a check that is accepted only for some queues, those parts."""
+        """The ignored findings, including the ignored queues of partly ignored checks."""
         return [
             part
             for finding in self.findings

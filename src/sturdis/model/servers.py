@@ -1,4 +1,4 @@
-"""Redis and Valkey releases: which are tested, their defects, and which data they can read."""
+"""Redis and Valkey versions: test coverage, known bugs and data compatibility."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +12,8 @@ from sturdis.model import formats
 from sturdis.text.invocation import sturdis
 
 HEAD_BYTES = 4096
-"""Bytes to read of an RDB for its creation time and key count; its header takes about 100."""
+"""How many bytes of an RDB to read to get its creation time and key count. The header is about 100
+bytes long."""
 
 _MAGIC = re.compile(rb"(REDIS|VALKEY)([0-9]{3,4})")
 _MAGIC_BYTES = 9
@@ -31,7 +32,7 @@ class Format(Struct, frozen=True):
 
 
 def format_of(head: bytes) -> Format | None:
-    """Return the format from a file's first bytes; None: it is not an RDB."""
+    """Parse the format from a file's first bytes, or return None if it is not an RDB."""
     match = _MAGIC.fullmatch(head[:_MAGIC_BYTES])
     if match is None or match.end() != _MAGIC_BYTES:
         return None
@@ -45,7 +46,7 @@ def is_empty(head: bytes) -> bool:
 
 
 def count_keys(head: bytes) -> int | None:
-    """Return how many keys an RDB has in its first database; None: `head` does not say."""
+    """Return the key count of an RDB's first database, or None if it is not in `head`."""
     at = _skip_aux_fields(head)
     following = b"" if at is None else head[at : at + 1]
     if at is None or following != bytes((_DATABASE,)):
@@ -63,7 +64,7 @@ def _skip_aux_fields(head: bytes) -> int | None:
 
 
 def _length(head: bytes, at: int) -> tuple[int, int]:
-    """Decode the RDB length at offset `at`; return it and the offset after it."""
+    """Decode an RDB length and return it along with the next offset."""
     kind, first = divmod(head[at], 0x40) if at < len(head) else (0, 0)
     size = {0: 0, 1: 1}.get(kind, 8 if first else 4)
     rest = int.from_bytes(head[at + 1 : at + 1 + size], "big")
@@ -71,7 +72,7 @@ def _length(head: bytes, at: int) -> tuple[int, int]:
 
 
 def created(head: bytes) -> int | None:
-    """Return when an RDB was created, in seconds since 1970; None: `head` does not say."""
+    """Return an RDB's creation time in Unix seconds, or None if it is not in `head`."""
     at: int | None = _MAGIC_BYTES if format_of(head) else None
     while at is not None and head[at : at + 1] == bytes((_FIELD,)):
         name_end = _skip_string(head, at + 1)
@@ -82,7 +83,7 @@ def created(head: bytes) -> int | None:
 
 
 def _skip_string(head: bytes, at: int) -> int | None:
-    """Return the offset after an integer or a string under 64 bytes, as AUX fields hold."""
+    """Skip an AUX value (an integer or a string under 64 bytes) and return the next offset."""
     first = head[at] if at < len(head) else 0x80
     if first in _NUMBER_BYTES:
         return at + 1 + _NUMBER_BYTES[first]
@@ -93,7 +94,7 @@ LOADING_FAILED = (
     "reading the append only file|RDB (?:checksum|reading|preamble)|rdb file reading failure"
     "|loading DB"
 )
-"""Pattern of the log lines with which the tested servers exit on damaged data."""
+"""Matches the errors that tested servers log when they exit because of corrupt data."""
 
 
 def ends_whole(tail: bytes) -> bool:
@@ -108,16 +109,16 @@ Product = Literal["redis", "valkey"]
 Version = tuple[int, int, int]
 
 FIELDS_EXPIRE: Mapping[Product, tuple[int, int]] = {"redis": (7, 4), "valkey": (9, 0)}
-"""First releases in which a single field of a hash can expire."""
+"""The first versions that support expiring individual hash fields."""
 
 TESTED: dict[Product, tuple[tuple[int, int], ...]] = {
     "redis": ((6, 2), (7, 0), (7, 2), (7, 4), (8, 0), (8, 8)),
     "valkey": ((8, 1), (9, 1)),
 }
-"""Releases of the test matrix: docs/decisions/servers.md#releases."""
+"""The versions in the test matrix. See docs/decisions/servers.md#releases."""
 
 OLDEST: Version = (7, 0, 0)
-"""First Redis with the multi-part append-only file, which every Valkey has."""
+"""The first Redis version with the multi-part AOF. All Valkey versions support it."""
 
 NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
     "redis": (
@@ -126,7 +127,7 @@ NEWEST_RDB: dict[Product, tuple[tuple[tuple[int, int], int], ...]] = {
     ),
     "valkey": (((7, 2), 11), ((8, 0), 11), ((8, 1), 11), ((9, 0), 80), ((9, 1), 80)),
 }  # fmt: skip
-"""The release lines that the tables cover, and the newest RDB version that each writes and reads:
+"""The newest RDB version that each known release series reads and writes. See
 docs/decisions/servers.md#releases."""
 
 NEWEST_SHARED_RDB = 11
@@ -139,13 +140,13 @@ _VERSION_LINE = re.compile(r"(?P<product>Redis|Valkey) server v=(?P<version>\d+\
 
 
 def newest_known_line(product: Product) -> tuple[int, int]:
-    """Return the major and minor version of the last release line that the tables cover."""
+    """Return the (major, minor) version of a product's latest known release series."""
     line, _rdb_version = NEWEST_RDB[product][-1]
     return line
 
 
 class Release(Struct, frozen=True):
-    """A release of one of the products."""
+    """A specific version of Redis or Valkey."""
 
     product: Product
     version: Version
@@ -155,27 +156,27 @@ class Release(Struct, frozen=True):
 
     @property
     def tested(self) -> bool:
-        """Whether its release is in the test matrix."""
+        """Whether this version is in the test matrix."""
         return self.version[:2] in TESTED[self.product]
 
     @property
     def known(self) -> bool:
-        """Whether the tables of formats, defects and vulnerabilities cover its release line."""
+        """Whether the format, bug and vulnerability tables cover this release series."""
         return self.version[:2] in dict(NEWEST_RDB[self.product])
 
     @property
     def newer_than_tables(self) -> bool:
-        """Whether its release line came after all those that the tables cover."""
+        """Whether this version is newer than every known release series."""
         return self.version[:2] > newest_known_line(self.product)
 
     @property
     def too_old(self) -> bool:
-        """Whether it lacks the multi-part append-only file."""
+        """Whether this version predates the multi-part append-only file."""
         return self.version < OLDEST
 
 
 class Server(Release, frozen=True):
-    """A server binary: its release and its path."""
+    """The version and path of a server binary."""
 
     path: str
 
@@ -206,7 +207,8 @@ class Offer(Struct, frozen=True):
 class ServerRecord(Struct, frozen=True):
     """The server that a data folder was last used with.
 
-    It names no program: anyone who can write to the folder would choose what is executed.
+    The binary's path is not stored, because anyone with write access to the directory could then
+    control what is executed.
     """
 
     server: Release
@@ -215,7 +217,7 @@ class ServerRecord(Struct, frozen=True):
 
 
 def parse_version_line(text: str, path: str) -> Server | None:
-    """Parse the output of `redis-server --version`; None: it is neither Redis nor Valkey."""
+    """Parse `redis-server --version` output, or return None if it is not Redis or Valkey."""
     match = _VERSION_LINE.search(text)
     if match is None:
         return None
@@ -225,31 +227,34 @@ def parse_version_line(text: str, path: str) -> Server | None:
 
 
 OTHERS = {"dragonfly_version": "dragonfly", "keydb_version": "keydb"}
-"""Fields of INFO that identify servers that call themselves Redis."""
+"""INFO fields that identify other Redis-compatible servers."""
 
 
 SILENT_EVENTS: Version = (1, 40, 1)
-"""Last Dragonfly that answers a blocked XREAD wrongly in RESP3."""
+"""The last Dragonfly version that sends a wrong RESP3 reply to a blocking XREAD."""
 
 
 def other_product(info: Mapping[str, str]) -> str:
-    """Return the product if it only imitates Redis, as `dragonfly df-v1.40.1`; else empty."""
+    """Identify a Redis-compatible server, such as `dragonfly df-v1.40.1`.
+
+    Return an empty string for Redis and Valkey.
+    """
     return next((f"{name} {info[field]}" for field, name in OTHERS.items() if field in info), "")
 
 
 def is_dragonfly(info: Mapping[str, str]) -> bool:
-    """Return whether a server is a Dragonfly: without a fork and without an append-only file."""
+    """Return whether the server is Dragonfly, which does not fork and has no AOF."""
     return "dragonfly_version" in info
 
 
 def told(info: Mapping[str, str]) -> tuple[Product, str]:
-    """Return the product and release in the fields of INFO, such as 7.0.15."""
+    """Return the product and version string, such as 7.0.15, reported by INFO."""
     product: Product = "valkey" if "valkey_version" in info else "redis"
     return product, info.get(f"{product}_version", "")
 
 
 def release_of(product: str, version: str) -> Release | None:
-    """Parse a product and a version such as `7.0.15`; None: either is something else."""
+    """Parse a product name and a version like `7.0.15`, or return None if either is invalid."""
     match = re.fullmatch(r"(\d{1,4})\.(\d{1,4})\.(\d{1,4})", version)
     name = next((name for name in get_args(Product) if name == product), None)
     if name is None or match is None:
@@ -258,7 +263,7 @@ def release_of(product: str, version: str) -> Release | None:
 
 
 def parse_release(text: str) -> Release | None:
-    """Parse a release as it is printed, such as `redis 7.0.15`; None: it is something else."""
+    """Parse a string such as `redis 7.0.15`, or return None if it is invalid."""
     product, _space, version = text.partition(" ")
     return release_of(product, version)
 
@@ -269,10 +274,10 @@ def dotted(version: Version) -> str:
 
 
 def choose(offers: Iterable[Offer]) -> Offer:
-    """Return the first suitable offer; they must be in order of preference.
+    """Return the first suitable server from candidates given in order of preference.
 
-    A server that was only found on PATH must be in the test matrix. One that the user named, that
-    the data folder was used with, or that is embedded need not be.
+    A server found on PATH must be in the test matrix. This does not apply to a server that was
+    specified by the user, was last used with the data directory, or is embedded.
 
     Raises:
         ServerError: `server.too_old` for a server that the user named; `server.missing`: none is
@@ -331,8 +336,8 @@ def refuse_unreadable(server: Release, record: ServerRecord | None) -> None:
 def can_follow(follower: Release, leader: Release, *, relaxed: bool = False) -> bool:
     """Return whether `follower` can replicate from `leader`.
 
-    Redis sends its newest format, Valkey one that Redis 7.2 reads, whatever it writes to its own
-    files: docs/decisions/migrate.md#replication.
+    Redis sends its newest RDB format. Valkey always sends a format that Redis 7.2 can read,
+    regardless of its on-disk format. See docs/decisions/migrate.md#replication.
 
     Args:
         follower: The server that loads.
@@ -363,7 +368,7 @@ def accepts_dump(target: Release, source: Release) -> bool:
 def reads(server: Release, base: Format) -> bool:
     """Return whether `server` can read an RDB, such as the base of an AOF, in this format.
 
-    A release that is newer than all of `NEWEST_RDB` may try.
+    Versions newer than everything in `NEWEST_RDB` are assumed to read their own product's format.
     """
     valkeys_own = base.magic == "VALKEY"
     if valkeys_own and server.product != "valkey":
@@ -378,7 +383,10 @@ def reads(server: Release, base: Format) -> bool:
 
 
 def refuse_unreadable_base(server: Server, base: Format | None, folder: str) -> None:
-    """Raise `data.newer_server` if `server` cannot read a base; None: the base is not an RDB."""
+    """Raise `data.newer_server` if `server` cannot read the AOF's base file.
+
+    Pass None as `base` if the file is not an RDB.
+    """
     if base is None or reads(server, base):
         return
     product = "valkey" if base.magic == "VALKEY" else "redis"
@@ -413,7 +421,7 @@ class ServerMove(Struct, frozen=True):
 
 
 def server_of(image: str) -> Server | None:
-    """Return the server in an image by its name and tag; None: they do not say."""
+    """Infer the server from an image's name and tag, or return None if unrecognized."""
     name, _, tag = image.partition("@")[0].rpartition("/")[2].partition(":")
     product = next((candidate for candidate in get_args(Product) if candidate == name), None)
     match = _TAG.fullmatch(tag)
@@ -449,20 +457,20 @@ def judge(old: str, new: str, *, running: Server | None = None) -> ServerMove:
 
 
 class Defect(Struct, frozen=True):
-    """A defect in the releases of one product."""
+    """A known bug in a range of Redis or Valkey versions."""
 
     product: Product
     first: Version
-    """The first release that is known to have the defect."""
+    """The first version known to be affected."""
     fixed: Version | None
-    """The first release without the defect; None if it is not fixed yet."""
+    """The first fixed version, or None if there is no fix yet."""
     what: str
     do: str
-    """Advice on how to avoid the defect."""
+    """Advice on how to work around the bug."""
     reference: str
     """Project and number of the issue."""
     costs_jobs: bool
-    """Whether the defect can make BullMQ lose acknowledged jobs."""
+    """Whether the bug can make BullMQ lose acknowledged jobs."""
     guarded: bool = False
     """Whether Sturdis prevents it by checking the append-only file before each start."""
 
@@ -471,7 +479,7 @@ _TORN = "if a crash interrupts a transaction, the second restart after it loses 
 _GUARD = f"use the Compose file or the manifests from `{sturdis()} render`"
 
 TORN_FIXED = Release("valkey", (9, 1, 2))
-"""The first release that survives a torn transaction. No Redis does."""
+"""The first version that recovers from a partly written transaction. Redis has no such fix."""
 
 DEFECTS: Sequence[Defect] = (
     Defect("redis", (6, 2, 0), OLDEST, _TORN, _GUARD, "valkey#4342", costs_jobs=True),
@@ -492,11 +500,11 @@ DEFECTS: Sequence[Defect] = (
         "never run valkey-check-aof --fix on the manifest", "valkey#4739", costs_jobs=False,
     ),
 )  # fmt: skip
-"""The known server defects, measured on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
+"""Known server bugs, reproduced on the test matrix and on Valkey 8.0.1 (WAITAOF)."""
 
 
 def of(product: Product, version: Version) -> tuple[Defect, ...]:
-    """Return the known defects of a release."""
+    """Return the known bugs that affect a version."""
     return tuple(
         defect
         for defect in DEFECTS
@@ -567,14 +575,14 @@ RECOMMENDED: dict[Product, tuple[Version, ...]] = {
 
 
 def upgrade_for(release: Release) -> Release | None:
-    """Return the nearest recommended release that reads the data of `release`; None: none does."""
+    """Return the nearest recommended version that can read this version's data, if any."""
     oldest = max(release.version, OLDEST)  # an older one would need a second upgrade
     later = (version for version in RECOMMENDED[release.product] if version >= oldest)
     return next((Release(release.product, version) for version in later), None)
 
 
 def vulnerabilities(release: Release) -> tuple[Vulnerability, ...]:
-    """Return the known vulnerabilities of a release; for a line that is not `known`, none."""
+    """Return a version's known vulnerabilities, or an empty tuple if its series is unknown."""
     line, patch = release.version[:2], release.version[2]
     return tuple(
         vulnerability
@@ -592,7 +600,7 @@ REDIS_PORT = 6379
 """The standard port (IANA, service redis)."""
 
 TLS_PORT = 6380
-"""The usual port for TLS beside it."""
+"""The conventional port for Redis over TLS."""
 
 SENTINEL_PORT = 26379
 """The usual port of a sentinel."""

@@ -12,12 +12,12 @@ FIELDS = 7
 
 
 def slot_of(key: str) -> int:
-    """Return the slot of a key: that of its hash tag, if it has one."""
+    """Return a key's hash slot, using its hash tag if it has one."""
     return crc_hqx((tag_of(key) or key).encode(errors="surrogateescape"), 0) % SLOTS
 
 
 def tag_of(key: str) -> str:
-    """Return the hash tag of a key, such as `mails` in `bull:{mails}:wait`; empty: it has none."""
+    """Return a key's hash tag, such as `mails` in `bull:{mails}:wait`, or an empty string."""
     _before, _brace, rest = key.partition("{")
     tag, brace, _after = rest.partition("}")
     return tag if brace else ""
@@ -38,7 +38,7 @@ class Node(Struct, frozen=True):
 
     @property
     def is_here(self) -> bool:
-        """Whether this is the node that was asked."""
+        """Whether this is the node that was queried."""
         return "myself" in self.flags
 
     @property
@@ -70,16 +70,16 @@ class SlotMap(Struct, frozen=True):
 
     @property
     def own(self) -> Sequence[range]:
-        """The slots of the node that was asked."""
+        """The slots served by the queried node."""
         return [part for node in self.nodes if node.is_here for part in node.slots]
 
     def master_of(self, key: str) -> Node | None:
-        """Return the master that serves a key; None: its slot is not assigned."""
+        """Return the master that serves a key, or None if its slot is unassigned."""
         slot = slot_of(key)
         return next((node for node in self.nodes if any(slot in part for part in node.slots)), None)
 
     def is_here(self, key: str) -> bool:
-        """Return whether the node that was asked serves a key."""
+        """Return whether the queried node serves a key."""
         slot = slot_of(key)
         return any(slot in part for part in self.own)
 

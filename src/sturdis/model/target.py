@@ -1,4 +1,4 @@
-"""The target of a verb: a server at an address, a running `up`, or a deployment in a cluster."""
+"""Resolve a command's target: a Redis URL, a local server or a Kubernetes deployment."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -34,13 +34,13 @@ CHANGING = (
 """Commands that change data, and so by default never take their target from REDIS_URL."""
 
 HOST_VARIABLE, PORT_VARIABLE = "REDIS_HOST", "REDIS_PORT"
-"""Variables with an application's server, where it has no REDIS_URL."""
+"""Environment variables that locate an application's server when REDIS_URL is not set."""
 
 USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE = "REDIS_USERNAME", "REDIS_TLS", "REDIS_DB"
-"""Variables that are read beside REDIS_HOST."""
+"""Environment variables that are used together with REDIS_HOST."""
 
 APPLICATION_VARIABLES = (URL_VARIABLE, HOST_VARIABLE)
-"""The variables that verbs which only read fall back on, in this order."""
+"""The environment variables that read-only commands fall back on, in order."""
 
 ALLOW_EVICTION_VARIABLE = "STURDIS_ALLOW_EVICTION"
 """Lets a command read from a server although that could make the server evict jobs."""
@@ -49,11 +49,11 @@ EXAMPLE = "redis://localhost:6379"
 
 TYPED = "the command line"
 FROM_UP = "the local server"
-"""The origins of a target other than variables."""
+"""Labels for addresses that did not come from an environment variable."""
 
 
 class UpServer(Struct, frozen=True):
-    """The server of an `up`."""
+    """Details of a local server started by `sturdis up`."""
 
     host: str
     port: int
@@ -66,21 +66,21 @@ class UpServer(Struct, frozen=True):
     chosen: str
     """Why this server binary was chosen, in a few words."""
     tested: bool
-    """Whether its release is in the test matrix."""
+    """Whether the server's version is in the test matrix."""
     password_required: bool = False
     drills: bool = False
     """Whether `sturdis drill` may inject faults into this server."""
     note: str = ""
     """A limitation to report, if there is one."""
     sentinels: Sentinels | None = None
-    """The sentinels, if there are several servers. `port` is then that of the current master."""
+    """The Sentinels of a replicated deployment. If set, `port` is the current master's port."""
     first_url: str = ""
     """With sentinels: the initial master's URL, as `up` passed it to the user's command."""
     password_file: str = ""
     """With sentinels: the file with the deployment's password."""
 
     def answers_at(self, address: Address) -> bool:
-        """Return whether an address is that of this server, or of one of its sentinels."""
+        """Return whether an address refers to this server or one of its Sentinels."""
         sentinels = self.sentinels.addresses if self.sentinels else ()
         places = ((self.host, self.port), *((at.host, at.port) for at in sentinels))
         return any(address.reaches(*place) for place in places)
@@ -97,15 +97,15 @@ class UpServer(Struct, frozen=True):
 
 
 class RunningUp(Struct, frozen=True):
-    """A running `up` and its spec."""
+    """A running local server and its configuration."""
 
     at: UpServer
     spec: Spec
     format: int = formats.FIRST
     archive: str = ""
-    """The store that it archives to, if any."""
+    """The backup location, if any."""
     key_files: tuple[str, ...] = ()
-    """The paths of that store's keys."""
+    """Paths of the backup's encryption key files."""
     recipients: tuple[str, ...] = ()
     """Additional public keys for which the archive is encrypted."""
 
@@ -115,11 +115,11 @@ def _in_url(host: str) -> str:
 
 
 class EvictionRisk(Struct, frozen=True):
-    """What reading could do to a nearly full server. By default, nothing."""
+    """The risk that reading from a nearly full server evicts keys. Defaults to no risk."""
 
     warning: str = ""
     refusal: TargetError | None = None
-    """The error to stop with, if reading could cause the server's first evictions."""
+    """The error to raise if reading could make the server start evicting keys."""
 
 
 @dataclass(frozen=True)
@@ -127,27 +127,31 @@ class TargetRequest:
     """The user's choice of a server."""
 
     address: str | None = None
-    """None: STURDIS_TARGET, else the running `up`, else REDIS_URL."""
+    """Defaults to STURDIS_TARGET, then the running local server, then REDIS_URL."""
     password: str | None = field(default=None, repr=False)
-    """None: the password in the address, else in REDISCLI_AUTH."""
+    """Defaults to the password in the address, then REDISCLI_AUTH."""
     tls: Tls = NO_FILES
-    """The files of a rediss:// address."""
+    """TLS certificate and key files for a rediss:// address."""
     commands: Commands = PLAIN
     """The user's other options, for suggested commands."""
     verb: Sequence[str] = ("verify",)
-    """The user's command, which is suggested again with an address if several `up` are running."""
+    """The subcommand being run, used to suggest a command line if several local servers are
+    running."""
     fallbacks: Sequence[str] | None = None
-    """Those of `APPLICATION_VARIABLES` that may name the target; None: judged by `verb`."""
+    """Which of `APPLICATION_VARIABLES` may supply the address. If None, this depends on `verb`."""
     master_name: str | None = None
-    """The master to ask a sentinel for; None: REDIS_MASTER_NAME, else its only one."""
+    """The master name to look up in Sentinel. Defaults to REDIS_MASTER_NAME, then the only
+    monitored master."""
     on_billed: Callable[[str, int | None], None] | None = field(default=None, compare=False)
-    """Called after the login where commands are billed, with the provider's name and the keys."""
+    """Called after login with the provider name and key count, if the provider bills per command.
+    """
     dotenv: str | None = None
-    """The path of a `.env` that names a server: the last resort of a verb that only reads."""
+    """Path of a `.env` file with a server address, used as a last resort by read-only commands."""
     on_dotenv: Callable[[str], None] | None = field(default=None, compare=False)
-    """Called with a note whenever that file is used. Without it, the file is never used."""
+    """Called with a notice whenever the `.env` file is used. If None, the file is ignored."""
     on_eviction_risk: Callable[[EvictionRisk], None] | None = field(default=None, compare=False)
-    """Called after each login, before any key is read. It may raise the risk's refusal."""
+    """Called after each login, before any key is read. May raise `EvictionRisk.refusal` to abort.
+    """
 
 
 @dataclass(frozen=True)
@@ -155,17 +159,18 @@ class ClusterRequest:
     """The user's choice of a deployment in a cluster."""
 
     context: str | None = None
-    """A context of the kubeconfig; None: the current one."""
+    """The kubeconfig context, or None for the current context."""
     namespace: str | None = None
-    """None: that of the spec."""
+    """Defaults to the namespace in the config file."""
     password: str | None = field(default=None, repr=False)
-    """The password of the user sturdis; None: that in the spec's Secret, if it names one."""
+    """The password of the sturdis user. Defaults to the password in the configured Secret, if any.
+    """
     commands: Commands = PLAIN
     """The user's other options, for suggested commands."""
 
 
 class ResolvedTarget(Struct, frozen=True):
-    """The chosen server, and the `up` that runs it, if there is one."""
+    """The selected server address, and the matching local server if there is one."""
 
     address: Address
     running: RunningUp | None
@@ -173,7 +178,7 @@ class ResolvedTarget(Struct, frozen=True):
     origin: str = TYPED
     """Where the address came from: `TYPED`, `FROM_UP` or the name of a variable."""
     master_name: str | None = None
-    """The master to ask for, if a sentinel answers; None: its only one."""
+    """The master name to look up if the address is a Sentinel, or None for its only master."""
     on_billed: Callable[[str, int | None], None] | None = None
     """Called after the login if the provider bills each command; see `TargetRequest.on_billed`."""
     on_eviction_risk: Callable[[EvictionRisk], None] | None = None
@@ -185,7 +190,7 @@ def choose(
 ) -> ResolvedTarget:
     """Return the requested server, with its password and TLS files.
 
-    Of several `up`, the one that is not ephemeral is chosen.
+    If several local servers are running, the non-ephemeral one is used.
 
     Raises:
         UsageError: `usage.address`; `usage`: the options do not suit the address.
@@ -204,7 +209,8 @@ def choose(
     if running is None:
         address = _with_provider(address, environ)
     if origin == TARGET_VARIABLE and [up.at.url for up in found] != [str(address)]:
-        # It may have been set for one command only, and advice would then reach another server.
+        # The variable may be set for this command only, so suggested commands need an explicit
+        # address.
         request = replace(request, address=named)
     if origin in APPLICATION_VARIABLES:
         request = replace(request, address=named)  # suggested commands may change data
@@ -225,7 +231,7 @@ SWITCH = dict.fromkeys(("true", "1", "yes", "on", "{}"), True) | dict.fromkeys(
 
 
 def _with_variables(address: Address, environ: Mapping[str, str]) -> Address:
-    """Add the user, TLS and database of an application to its host, unless that names them."""
+    """Fill in the user, TLS and database from the environment, unless the address sets them."""
     user, tls, db = (
         environ.get(name, "").strip().strip("'\"")
         for name in (USER_VARIABLE, TLS_VARIABLE, DB_VARIABLE)
@@ -260,7 +266,7 @@ def _bad_variable(name: str, wanted: str) -> UsageError:
 def _name(
     request: TargetRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
 ) -> tuple[str | None, str]:
-    """Return the address as text, and its origin; None: a running `up` is meant."""
+    """Return the address string and its origin. A None address means the local server."""
     if request.address is not None:
         return request.address, TYPED
     if TARGET_VARIABLE in environ and _of_command(environ, found) is None:
@@ -281,9 +287,9 @@ def _fallbacks(request: TargetRequest) -> Sequence[str]:
 
 
 def _of_command(environ: Mapping[str, str], found: Sequence[RunningUp]) -> RunningUp | None:
-    """Return the `up` with sentinels whose environment variables this process inherited, if any.
+    """Return the local Sentinel deployment whose environment this process inherited, if any.
 
-    Those variables still name the first master after a failover.
+    After a failover, the inherited variables still point to the original master.
     """
     given = environ.get(TARGET_VARIABLE), environ.get(SENTINELS_VARIABLE)
     return next((up for up in found if given == (up.at.first_url, str(up.at.sentinels))), None)
@@ -347,7 +353,7 @@ def _with_password(address: Address, request: TargetRequest, environ: Mapping[st
 
 def _commands(request: TargetRequest, address: Address) -> Commands:
     commands = replace(request.commands, tls=request.tls, master_name=request.master_name)
-    if request.address is None:  # the same target is found again
+    if request.address is None:  # suggested commands will resolve to the same server
         return commands
     password_file = commands.password_file if address.password is None else "-"
     return replace(commands, address=str(address), password_file=password_file)

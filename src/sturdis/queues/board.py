@@ -90,7 +90,7 @@ class Board(AbstractContextManager["Board"]):
                 stdout=subprocess.PIPE,
                 stderr=errors,
                 env=_environment(address),
-                start_new_session=True,  # Ctrl-C is for this program, which then ends it
+                start_new_session=True,  # we handle Ctrl-C and stop the child ourselves
             )
             assert self._process.stdin is not None  # noqa: S101  a pipe, as asked for
             assert self._process.stdout is not None  # noqa: S101  as well
@@ -135,7 +135,7 @@ def _environment(address: Address) -> dict[str, str]:
 
 
 def _connection(address: Address) -> dict[str, object]:
-    """Return the options of ioredis for a server."""
+    """Return the ioredis connection options for a server."""
     options: dict[str, object] = {"db": address.db}
     if port := system.port_of(address.path):
         options |= {"host": system.LOOPBACK, "port": port}
@@ -165,7 +165,7 @@ def _hosts_and_ports(addresses: Sequence[Address]) -> list[dict[str, object]]:
 
 
 def _sentinel_options(master_name: str, sentinels: Sequence[Address]) -> dict[str, object]:
-    """Return the options with which ioredis asks sentinels, and ignores host and port."""
+    """Return the ioredis options for Sentinel mode, in which host and port are ignored."""
     if not sentinels:
         return {}
     connection = _connection(sentinels[0])

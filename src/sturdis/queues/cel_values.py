@@ -1,4 +1,4 @@
-"""Turns the fields of a job into values that CEL's Python binding takes without changing them.
+"""Convert job fields to values that the Python CEL binding can handle without loss.
 
 The binding cuts a string at NUL, and fails on a lone surrogate (half an emoji) or an integer beyond
 64 bits. Such integers become doubles. Such characters are replaced by placeholder characters
@@ -18,15 +18,15 @@ VALUES = ("data", "opts", "returnvalue", "progress")
 """The variables of an expression: strings, integers (times are Unix times in ms), and JSON."""
 
 ATTEMPTS = (b"atm", b"attemptsMade")
-"""Fields that count a job's attempts: of BullMQ since 5, and of older ones and Bull."""
+"""The attempt counter is `atm` since BullMQ 5, and `attemptsMade` in older versions and Bull."""
 
 _SURROGATES = range(0xD800, 0xE000)
 
 DISTINCT: Mapping[int, int] = {0: 0x10F7FF} | {code: code + 0x102000 for code in _SURROGATES}
-"""Maps NUL and each surrogate to its own stand-in, from the last private-use plane."""
+"""Maps NUL and each surrogate to a unique placeholder in the last private-use plane."""
 
 NEAREST: Mapping[int, int] = {0: 1} | dict.fromkeys(_SURROGATES, 0xD7FF)
-"""Alternative stand-ins that keep the sort order. All surrogates share one."""
+"""Alternative placeholders that preserve sort order. All surrogates map to the same character."""
 
 _UNSUPPORTED = re.compile("[\0\ud800-\udfff]")
 STAND_IN = re.compile("[\U0010f7ff-\U0010ffff]")
@@ -70,9 +70,9 @@ def _whole_number(name: str, stored: bytes) -> int:
 
 
 class Substitution:
-    """Replaces unsupported characters by stand-ins.
+    """Replaces unsupported characters with placeholders.
 
-    It records whether it replaced any, and whether the input already contained a stand-in.
+    Tracks whether anything was replaced, and whether the input already contained a placeholder.
     """
 
     def __init__(self, stand_ins: Mapping[int, int]) -> None:
@@ -81,7 +81,7 @@ class Substitution:
         self.has_met_stand_in = False
 
     def in_value(self, value: object, depth: int = 0) -> object:
-        """Return a value with stand-ins in its strings and keys.
+        """Recursively replace unsupported characters in a value's strings and keys.
 
         Raises:
             UnevaluableError: It is nested too deeply.
@@ -99,7 +99,7 @@ class Substitution:
         return value
 
     def in_text(self, text: str) -> str:
-        """Return a string with stand-ins."""
+        """Replace unsupported characters in a string with placeholders."""
         if not text.isascii() and STAND_IN.search(text):
             self.has_met_stand_in = True
         if not _UNSUPPORTED.search(text):
@@ -108,10 +108,10 @@ class Substitution:
         return text.translate(self._stand_ins)
 
     def in_expression(self, expression: str) -> str:
-        """Return an expression with stand-ins, also for the escapes in its string literals."""
+        """Replace unsupported characters in an expression, including escapes in string literals."""
 
         def in_escape(match: re.Match[str]) -> str:
-            if match["high"]:  # a pair, as JSON writes an emoji
+            if match["high"]:  # a surrogate pair, which is how JSON encodes emoji
                 return bytes.fromhex(match["high"] + match["low"]).decode("utf-16-be")
             if digits := match["four"] or match["eight"] or match["nul"]:
                 return self.in_text(chr(int(digits, 16)))

@@ -1,4 +1,4 @@
-"""The rules of `queues retry`, `remove`, `promote` and `pause`: which jobs, and when to refuse."""
+"""Job selection and validation for `queues retry`, `remove`, `promote` and `pause`."""
 
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -22,7 +22,7 @@ DEFAULT_STATES: Mapping[Action, Sequence[str]] = {
     "promote": ("delayed",),
     "remove": ("failed",),
 }
-"""Where jobs are searched if no state is named."""
+"""The states to search when none is specified."""
 
 REMOVABLE = ("waiting", "prioritized", "delayed", "failed", "completed")
 """States whose jobs can be removed: no worker and no child depends on them."""
@@ -60,11 +60,11 @@ class Plan(Struct, frozen=True):
     release: int
     unevaluated: Unevaluated
     skipped: Mapping[bytes, str]
-    """Jobs that were named by id but are not selected, and why."""
+    """Jobs that were requested by ID but not selected, with the reason for each."""
     stayed: Mapping[bytes, str] = {}
     """Jobs that match the filters but cannot be changed, with the reason for each."""
     resets_attempts: bool = False
-    """Whether retried jobs get all their attempts again."""
+    """Whether to reset the attempt counter of retried jobs."""
     states: Sequence[str] = ()
     """The states that were searched."""
 
@@ -137,7 +137,7 @@ def described(skipped: Mapping[bytes, str]) -> str:
 
 
 def require_release(link: Link, wanted: Plan) -> None:
-    """Refuse a plan whose effect depends on the BullMQ release, if that release is unknown.
+    """Reject a plan that depends on the BullMQ version if the version is unknown.
 
     Raises:
         UsageError: `usage`.
@@ -189,7 +189,7 @@ def execute(
     warn: Callable[[str], None] = lambda _message: None,
     stayed: dict[bytes, str] | None = None,
 ) -> int:
-    """Save the jobs of a plan in `file`, change them, and log that; return how many changed.
+    """Export a plan's jobs to `file`, apply and log the change, and return the job count.
 
     `stayed` collects the jobs of the plan that were not changed, and why.
 
@@ -223,5 +223,8 @@ def pause(link: Link, queue: Queue, why: str, release: int | None = None) -> boo
 
 
 def resume(link: Link, queue: Queue) -> bool:
-    """Resume a queue; return False if it was not paused. Errors as for `pause`."""
+    """Resume a queue, or return False if it was not paused.
+
+    Raises the same errors as `pause`.
+    """
     return pausing.resume(link, queue, releases.release_of(link, queue))

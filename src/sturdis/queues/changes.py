@@ -1,4 +1,4 @@
-"""Changes jobs by the script `change.lua`, in small steps, and saves them first."""
+"""Export jobs and then modify them in small batches using `change.lua`."""
 
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -69,7 +69,7 @@ def change(
     export: Export,
     release: int = 0,
 ) -> Generator[Step, None, None]:
-    """Save jobs, then change those that are still in a state, and yield each step.
+    """Export jobs, change the ones still in `state`, and yield the result of each batch.
 
     Args:
         link: The connection, with the queue's database selected.
@@ -91,7 +91,7 @@ def change(
 def preview(link: Link, action: Action, queue: Queue, state: str, ids: Sequence[bytes]) -> Step:
     """Run the script as a dry run on these jobs.
 
-    If the server refuses the script, the result has only its error.
+    If the server rejects the script, the result contains only the error.
     """
     part = lists.BY_NAME[state].part
     return _step(scripts.run(link, "change", queue, 0, action, "preview", part, "", 0, 0, *ids))
@@ -140,7 +140,7 @@ def _step(reply: Reply) -> Step:
 
 @dataclass
 class Change:
-    """One change to the jobs of a queue; the fields are the arguments of `change`."""
+    """Applies an action to a queue's jobs. See `change` for the meaning of the fields."""
 
     link: Link
     action: Action
@@ -148,7 +148,7 @@ class Change:
     export: Export
     release: int = 0
     resets_attempts: bool = False
-    """Whether a retried job gets all its attempts again."""
+    """Whether to reset the attempt counter of retried jobs."""
     _state: str = field(default="", init=False)
     _is_recorded: bool = field(default=False, init=False)
     """Whether the export's name is already in the queue's record of removed jobs."""
@@ -156,7 +156,10 @@ class Change:
     """Ids that are in the export and known to be still unchanged."""
 
     def steps(self, places: Mapping[str, Mapping[bytes, bytes]]) -> Iterator[Step]:
-        """Change the jobs of each state, and yield each step; errors as for `change`."""
+        """Change the jobs in each state and yield the result of each batch.
+
+        Raises the same errors as `change`.
+        """
         budget.of(self.link).purpose = "change"
         for state, jobs in places.items():
             self._state = state
@@ -220,7 +223,7 @@ class Change:
                 cursor.advance(set(step.changed))
 
     def _keep(self, ids: Iterable[bytes]) -> None:
-        """Note in the export which of these jobs were saved, but stay unchanged."""
+        """Record in the export which of these jobs were saved but not changed."""
         kept = self._saved.intersection(ids)
         self._saved -= kept
         self.export.keep(self.queue, self._state, kept)
@@ -238,7 +241,7 @@ class Change:
 
     def _run(self, ids: Sequence[bytes], first: int = 0, last: int = 0) -> Step:
         sent = self._saved.intersection(ids)
-        self._saved -= sent  # without a reply, nobody knows whether they were changed
+        self._saved -= sent  # if no reply arrives, we cannot know whether they were changed
         step = _step(self._script("reset" if self.resets_attempts else "", ids, first, last))
         unchanged = sent.difference(step.changed)
         if step.error:  # an aborted script may have changed jobs that it did not report

@@ -1,4 +1,4 @@
-"""`queues clean`: delete finished jobs by their age, and old events, also when memory is full."""
+"""`queues clean`: delete old finished jobs and events, even when memory is full."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -22,10 +22,10 @@ from sturdis.queues.memory import MemoryUse
 from sturdis.queues.undo_file import Export
 
 MEASURED = 100
-"""Memory is estimated for this many queues: those with the most jobs to delete."""
+"""Only estimate memory for this many queues, starting with the most jobs to delete."""
 
 EVENTS_BYTES = 1 << 20
-"""Smallest events stream that is trimmed."""
+"""Event streams smaller than this are not trimmed."""
 
 BATCH_JOBS = 500
 """Jobs that are saved and then deleted in one step."""
@@ -53,7 +53,7 @@ class Part(Struct, frozen=True):
     """A state, or `events`."""
     count: int
     size: int | None
-    """In bytes, estimated; None: not measured."""
+    """Estimated size in bytes, or None if it was not measured."""
     error: int = 0
     """Margin of error of `size` at 95 % confidence, in bytes."""
     before_ms: int = 0
@@ -61,11 +61,11 @@ class Part(Struct, frozen=True):
 
 
 class CleanPlan(Struct, frozen=True):
-    """All that `queues clean` deletes."""
+    """The deletions that `queues clean` will perform."""
 
     use: MemoryUse
     parts: tuple[Part, ...]
-    """The largest first."""
+    """Sorted by size, largest first."""
     coverage: Coverage = Coverage()
 
     @property
@@ -82,7 +82,7 @@ def plan(
     progress: Progress | None = None,
     whole_node: bool = False,
 ) -> CleanPlan:
-    """Return what can be deleted, on all masters of a cluster. All keys are searched.
+    """Scan all keys on all cluster masters and return a plan of what can be deleted.
 
     Args:
         link: The connection.
@@ -135,7 +135,7 @@ def _parts(
 
 
 def _now_ms(link: Link) -> int:
-    """Return the server's time, which is closer to that of its workers than this machine's."""
+    """Return the server's time, which matches the workers' clocks better than local time."""
     match link.call("TIME"):
         case (bytes(seconds), bytes(microseconds)):
             return 1000 * int(seconds) + int(microseconds) // 1000
@@ -169,7 +169,7 @@ def _events(link: Link, names: Sequence[Queue]) -> Iterator[Part]:
 
 
 class Cleaned(Struct):
-    """What was deleted so far."""
+    """Running totals of deleted jobs and events."""
 
     jobs: int = 0
     events: int = 0
@@ -186,7 +186,7 @@ def clean(
     done: Callable[[Cleaned], None],
     until_free: bool = False,
 ) -> Cleaned:
-    """Delete what a plan names, in small steps. Jobs are saved before they are deleted.
+    """Execute a cleanup plan in small batches, saving jobs before deleting them.
 
     Args:
         link: The connection.

@@ -17,7 +17,7 @@ class UnevaluableError(Exception):
 
 
 class Number(NamedTuple):
-    """A number as it is written, since no type of Python holds every JSON number exactly."""
+    """A JSON number kept as text, since no Python type represents every JSON number exactly."""
 
     written: str
 
@@ -73,7 +73,9 @@ _DOT = re.compile(r"(?<!\\)\.")
 
 
 def data_filter(typed: str) -> DataFilter:
-    """Return the filter `PATH=VALUE`. `42` is the number or the string, `"42"` only the string.
+    """Parse a `PATH=VALUE` filter.
+
+    `42` matches both the number and the string, while `"42"` only matches the string.
 
     Raises:
         UsageError: `usage`: the text is not of that form.
@@ -114,9 +116,9 @@ def _equals(left: object, right: object) -> bool:
 
 
 def contains(stored: bytes, text: str) -> bool:
-    """Return whether a key or value of some data contains a text, however JSON has escaped it.
+    """Return whether any key or value in the JSON data contains `text`, after unescaping.
 
-    A text with a double quote may also be a piece of the JSON as it is stored: `"id":42`.
+    If `text` contains a double quote, it is also matched against the raw JSON, as in `"id":42`.
 
     Raises:
         UnevaluableError: The text was not found in data that is not JSON.

@@ -51,19 +51,19 @@ class Scheduler(Struct, frozen=True):
 
 
 class Detail(Struct, frozen=True):
-    """A queue at one moment."""
+    """A detailed snapshot of a queue."""
 
     snapshot: QueueSnapshot
     failures: tuple[Failure, ...]
-    """The most frequent first."""
+    """Failures grouped by error, most frequent first."""
     slowest: tuple[SlowJob, ...]
     workers: tuple[WorkerConnection, ...] | None
-    """None: connections are not visible."""
+    """The connected workers, or None if connections cannot be listed."""
     schedulers: tuple[Scheduler, ...]
     scheduled: int
     """How many schedulers there are."""
     has_groups: bool = False
-    """Whether it has keys of BullMQ Pro's groups, whose jobs are not counted."""
+    """Whether the queue uses BullMQ Pro groups. Grouped jobs are not counted."""
 
 
 def look(link: Link, queue: Queue) -> Detail:
@@ -112,7 +112,7 @@ def failures(jobs: Mapping[str, Sequence[Reply]], now_ms: int) -> tuple[Failure,
 
 
 def slowest(jobs: Mapping[str, Sequence[Reply]]) -> tuple[SlowJob, ...]:
-    """Return the jobs that took longest, from their name, start and end."""
+    """Return the slowest jobs, given each job's name, start time and end time."""
     durations = (
         SlowJob(job, text(name or b""), max(0, count(end) - count(start)) / 1000)
         for job, (name, start, end) in jobs.items()
@@ -151,7 +151,10 @@ def _schedulers(
 
 
 def _has_active_scheduled_job(link: Link, queue: Queue) -> bool:
-    """Return whether a scheduled job is active: older releases add the next in a second call."""
+    """Return whether a scheduled job is active.
+
+    Older versions add the next job in a second call, so it may not exist yet.
+    """
     (active,) = ask(link, [("LRANGE", queue.key("active"), 0, LATEST - 1)])
     return any(job.startswith(SCHEDULED) for job in strings(active))
 

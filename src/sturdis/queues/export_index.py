@@ -1,4 +1,4 @@
-"""The ids that an export has found in one database, and which of them it has yet to write."""
+"""Track the job IDs found by an export, and which of them still need to be written."""
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,23 +14,23 @@ CREATE TABLE unplaced (id PRIMARY KEY, digest, rank, list) WITHOUT ROWID;
 CREATE TABLE parents (queue, id, list, ahead, rank, PRIMARY KEY (queue, id)) WITHOUT ROWID;
 CREATE TABLE names (queue, kind, name, PRIMARY KEY (queue, kind, name)) WITHOUT ROWID;
 """
-"""`rank` orders the jobs of lists, the next to run first. `unplaced` has the jobs of the current
-queue that were in no state when they were read, and `parents` those that are written last."""
+"""`rank` sorts list jobs in the order they will run. `unplaced` holds jobs from the current queue
+that had no state when read. `parents` holds parent jobs, which are written last."""
 
 Ranked = Iterable[tuple[bytes, int]]
 
 
 class Listing(NamedTuple):
-    """Where a job is in a list, as in `JobLine`."""
+    """A job's position in a list, as stored in `JobLine`."""
 
     state: str | None
     ahead: str = ""
     rank: int = 0
-    """0 if it is to follow the last job so far."""
+    """A rank of 0 places the job after the last job seen so far."""
 
 
 class Index:
-    """The job ids of an export, on disk.
+    """An on-disk index of the job IDs in an export.
 
     Each queue is written in one pass. After it, all its jobs count as written except the parents
     that were postponed.
@@ -93,12 +93,12 @@ class Index:
     def postpone(
         self, queue: Queue, job: bytes, state: str | None, ahead: str = "", rank: int = 0
     ) -> None:
-        """Postpone writing a parent until its children are written; `Listing` has the rest."""
+        """Defer a parent until its children are written. See `Listing` for the other arguments."""
         row = (self._numbers[queue], job, state, to_bytes(ahead), rank)
         self._database.execute("INSERT INTO parents VALUES (?, ?, ?, ?, ?)", row)
 
     def listing(self, queue: Queue, job: bytes) -> Listing:
-        """Return where in a list a postponed job was."""
+        """Return the list position of a postponed job."""
         query = "SELECT list, ahead, rank FROM parents WHERE queue = ? AND id = ?"
         row = self._database.execute(query, (self._numbers[queue], job)).fetchone()
         return Listing(row[0], to_text(row[1]), row[2]) if row else Listing(None)

@@ -1,7 +1,7 @@
-"""Exports the jobs of one database, each once, while they move; docs/export.md#guarantees.
+"""Export each job in a live database exactly once. See docs/export.md#guarantees.
 
-A job changes its state at any time, but never its key. So SCAN, which returns every key that exists
-throughout, says which jobs there are; the lists only give the order.
+A job's state can change at any time, but its key never does. Jobs are therefore found with SCAN,
+which returns every key that exists for the whole scan. The lists only determine the order.
 """
 
 import re
@@ -33,20 +33,20 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.queues.export_index import Index, Listing, Ranked
 
 LISTS = {"waiting": "wait", "paused": "paused", "active": "active"}
-"""The list states with their key suffixes, in the order that jobs move, so a walk misses none."""
+"""Maps list states to key suffixes, in the order jobs move through them so that none are missed."""
 
 ORPHAN_CHECKS = 3
-"""Walks over the lists that must miss an unchanged job before it counts as orphaned."""
+"""How many list scans must miss an unchanged job before it is considered orphaned."""
 
 MOST_VISITS = 2 * BATCH
 """Limit on re-reading a parent, in case its children form a cycle or new ones keep coming."""
 
 
 class Tally(Struct):
-    """What an export has written so far."""
+    """Running totals for an export."""
 
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
-    """By queue and state."""
+    """Job counts by queue and state."""
     schedulers: int = 0
     idle_schedulers: int = 0
     """Schedulers without a next job, which do not fire on the source either."""
@@ -55,9 +55,10 @@ class Tally(Struct):
     outside: set[str] = field(default_factory=set)
     """Queues that are not in the export, but have children that an exported parent waits for."""
     unwritable: dict[Queue, set[bytes]] = field(default_factory=dict)
-    """The ids of jobs of Bull that are named like keys of BullMQ, and were left out."""
+    """IDs of Bull jobs that were skipped because they collide with reserved BullMQ key names."""
     unread: set[bytes] | None = None
-    """The keys of jobs that the server had no room to send; None if that ends the export."""
+    """Keys of jobs that were too large for the server to send. If None, such a job aborts the
+    export."""
 
 
 class JobExporter:
@@ -108,7 +109,7 @@ class JobExporter:
             self._progress()
 
     def _is_job_with_reserved_id(self, queue: Queue, suffix: bytes) -> bool:
-        """Return whether a job of Bull is named like a key of BullMQ; no restore can write it."""
+        """Return whether a Bull job's ID is a reserved BullMQ key name, and cannot be restored."""
         if self.majors[queue] != BULL or suffix not in ONLY_OF_BULLMQ:
             return False
         return ask(self.link, [("HEXISTS", queue.key(suffix), "timestamp")])[0] == 1
@@ -118,7 +119,7 @@ class JobExporter:
         self.index.add(queue, ids)
 
     def record_ambiguous(self, queue: Queue, suffixes: Sequence[bytes]) -> None:
-        """Record keys whose suffixes have a colon: only their fields tell whether they are jobs."""
+        """Record keys with a colon in their suffix, checking their fields to identify jobs."""
         replies = ask(
             self.link, [("HEXISTS", queue.key(suffix), "timestamp") for suffix in suffixes]
         )
@@ -213,7 +214,7 @@ class JobExporter:
         self._write(queue, ready)
 
     def _line_up(self, queue: Queue, job: ReadJob, listing: Listing) -> Listing:
-        """Give a job that is in no sorted set the next place in the lists, unless it has one."""
+        """Assign the next list position to a job that has none and is not in a sorted set."""
         if job.state or listing.rank or listing.state == ORPHANED:
             return listing
         ahead, rank = self._last.get(queue, ("", 0))

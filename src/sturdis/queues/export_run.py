@@ -26,7 +26,8 @@ from sturdis.queues.export_jobs import JobExporter, Tally
 from sturdis.text.units import counted
 
 SCHEDULER_ATTEMPTS = 50
-"""Reads of a scheduler without a next job: older releases add that job in a second command."""
+"""How many times to read a scheduler that has no next job. Older versions add that job in a second
+command."""
 
 Unwritten = Callable[[Queue, Role, Sequence[bytes]], Sequence[bytes]]
 """Filters scheduler or deduplication names down to those that must be read from the server."""
@@ -39,7 +40,7 @@ class Exported(Struct, frozen=True):
     tally: Tally
     coverage: Coverage
     size: int
-    """Of the file, in bytes."""
+    """File size in bytes."""
 
 
 def export(
@@ -51,7 +52,7 @@ def export(
     progress: Callable[[int], None] = lambda _jobs: None,
     skips_large: bool = False,
 ) -> Exported:
-    """Save queues in a new file. If a master, database or job is missing, the file says so.
+    """Export queues to a new file, recording any master, database or job that was skipped.
 
     Args:
         link: The connection. If its address names a database, only that one is searched.
@@ -84,7 +85,7 @@ def export(
 
 
 def major_of(found: QueueSnapshot) -> int:
-    """Return the release that an export records for a queue."""
+    """Return the major version to record in the export for a queue."""
     return BULL if found.is_of_bull else found.major
 
 
@@ -95,7 +96,10 @@ def write_queues(
     progress: Callable[[int], None],
     tally: Tally | None = None,
 ) -> Tally:
-    """Write queues, each given with its release; `progress` and errors as for `export`."""
+    """Write the queues in `majors`, which maps each queue to its major version.
+
+    See `export` for `progress` and the errors raised.
+    """
     tally = tally or Tally()
     for master, db, group in masters.by_location(majors):
         with keyspace.selected(master, db), spill(export_index.SCHEMA) as database:

@@ -44,7 +44,7 @@ class Search(Struct, frozen=True):
     """Maximum seconds since the job finished, or since it was added if it is unfinished."""
     data: Sequence[DataFilter] = ()
     contains: Sequence[str] = ()
-    """Texts in the keys or values of the job's data."""
+    """Substrings to look for in the keys and values of the job's data."""
     ids: Sequence[bytes] = ()
     """Only jobs with these ids; empty matches any id."""
     signature: str = ""
@@ -135,12 +135,12 @@ class Unevaluated(Struct):
     """Jobs on which the filters could not be evaluated. They are never changed."""
 
     reasons: dict[bytes, str] = field(default_factory=dict)
-    """Why, by id."""
+    """Maps each job ID to the reason it could not be evaluated."""
     unread: int = 0
-    """How many of them the server had no room to send."""
+    """How many of these jobs were too large for the server to send."""
 
     def skip(self, job: bytes) -> None:
-        """Note a job that the server has no room to send."""
+        """Record a job that is too large for the server to send."""
         self.reasons[job] = budget.NO_ROOM.text
         self.unread += 1
 
@@ -185,7 +185,7 @@ def find_everywhere(
     searched: Callable[[int], None],
     unevaluated: Unevaluated,
 ) -> list[tuple[Queue, Found]]:
-    """Return up to `most` jobs of several queues, with all their fields; otherwise as `find`.
+    """Like `find`, but search several queues and return up to `most` jobs with all fields.
 
     Ids are not unique across queues, so `unevaluated` names jobs by their keys.
     """
@@ -262,7 +262,7 @@ def _candidates(
 def complete(
     link: Link, queue: Queue, found: Sequence[Found], unevaluated: Unevaluated | None = None
 ) -> list[Found]:
-    """Return the jobs with all their fields, without those that are gone or too large to read.
+    """Load all fields of the jobs, skipping any that were deleted or are too large to read.
 
     Raises:
         RefusedError: The user may not read them.
@@ -300,7 +300,7 @@ def select(found: Iterable[Found]) -> Selection:
 
 
 def depend_on_release(link: Link, queue: Queue, selected: Selection) -> bool:
-    """Return whether retrying or promoting any of these jobs differs between BullMQ releases.
+    """Return whether retrying or promoting any of these jobs depends on the BullMQ version.
 
     Raises:
         RefusedError: The user may not read them.
@@ -341,7 +341,7 @@ def change(
     *,
     release: int,
 ) -> Iterator[int]:
-    """Change jobs in small steps, and yield after each how many were changed so far.
+    """Change jobs in small batches, yielding the running total after each batch.
 
     Jobs that have left their state since they were found are left alone.
 

@@ -1,4 +1,4 @@
-"""The log of all changes to queues that this user made, as JSON lines."""
+"""A JSON Lines audit log of the current user's changes to queues."""
 
 import getpass
 import os
@@ -14,7 +14,7 @@ from sturdis.model import formats
 
 
 def path() -> Path:
-    """Return where the log is.
+    """Return the path of the log file.
 
     Raises:
         OSError: The user has no state directory.
@@ -36,7 +36,9 @@ def now() -> str:
 
 
 def write(task: str, target: str, **details: object) -> None:
-    """Add a line to the log. Each line has its own format version, so releases can share the file.
+    """Append an entry to the log.
+
+    Each entry has its own format version, so different Sturdis versions can share the file.
 
     Raises:
         OSError: It cannot be written.

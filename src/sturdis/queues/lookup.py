@@ -1,4 +1,4 @@
-"""Finds jobs by their ids, and reads one with all that `queues show QUEUE ID` prints."""
+"""Look up jobs by ID, and read the details shown by `queues show QUEUE ID`."""
 
 from collections.abc import Collection, Mapping, Sequence
 
@@ -42,7 +42,10 @@ def places_of(link: Link, queue: Queue, state: str, ids: Collection[bytes]) -> d
 
 
 def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, tuple[str, bytes]]:
-    """Return the state and position of each id that is in a state. Errors as for `places_of`."""
+    """Return the state and position of each job that is in a state.
+
+    Raises the same errors as `places_of`.
+    """
     located: dict[bytes, tuple[str, bytes]] = {}
     for state in sorted(STATES, key=lambda state: state.count == "LLEN") * ATTEMPTS:
         places = places_of(link, queue, state.name, [job for job in ids if job not in located])
@@ -51,7 +54,7 @@ def states_of(link: Link, queue: Queue, ids: Collection[bytes]) -> dict[bytes, t
 
 
 def existing_ids(link: Link, queue: Queue, ids: Sequence[bytes]) -> set[bytes]:
-    """Return the ids that have a job hash. Errors as for `places_of`."""
+    """Return the IDs that have a job hash. Raises the same errors as `places_of`."""
     batches = reader.read_fields(link, queue, ids, (b"timestamp",))
     return {job.id for batch in batches for job in batch if job.is_genuine}
 
@@ -76,16 +79,16 @@ CHILDREN: Mapping[str, str] = {
 
 
 class JobDetail(Struct, frozen=True):
-    """One job at one moment."""
+    """A detailed snapshot of a job."""
 
     queue: Queue
     state: str | None
-    """None: it was found in no state."""
+    """The job's state, or None if it is not in any state."""
     job: Job
 
     @property
     def children(self) -> list[Child]:
-        """Its children, first those that it waits for."""
+        """The job's children, with pending children first."""
         children: list[Child] = []
         for part, status in CHILDREN.items():
             entries = self.job.more.get(part, ())

@@ -1,4 +1,4 @@
-"""Estimates how much memory queues use, by state, and keys that belong to no queue."""
+"""Estimate memory usage by queue and state, and for keys outside any queue."""
 
 import math
 import random
@@ -30,7 +30,7 @@ class MemoryUse(Struct, frozen=True):
 
     used: int
     limit: int
-    """0: there is no limit."""
+    """maxmemory in bytes, or 0 if there is no limit."""
 
     @property
     def is_low(self) -> bool:
@@ -55,7 +55,10 @@ def memory_use(link: Link) -> MemoryUse:
 
 
 def total_use(masters: Masters) -> MemoryUse:
-    """Return the memory of all masters that answer; without a limit if one of them has none."""
+    """Return the combined memory usage of all reachable masters.
+
+    The total has no limit if any master has no limit.
+    """
     uses = []
     for name in tuple(masters.links):
         with masters.using(name) as link:
@@ -65,8 +68,8 @@ def total_use(masters: Masters) -> MemoryUse:
 
 
 SAMPLE = 200
-"""Jobs of a state that are measured. In a test with 112,000 keys the estimate was within 6 % of the
-true size, and took 22 ms of the server's time."""
+"""Number of jobs to sample per state. In a test with 112,000 keys, the estimate was within 6% of
+the true size and took 22 ms of server time."""
 
 WHOLE = 0
 """Makes MEMORY USAGE measure every field of a job's hash. By default it samples 5, and misses or
@@ -76,10 +79,10 @@ OTHER_KEYS = tuple(part for part in keys.JOB_PARTS if part not in {"", ":lock"})
 """Suffixes of a job's keys other than its hash and its lock."""
 
 MEASURED = 30
-"""Per database, this many (queue, state) pairs are measured: those with the most jobs."""
+"""Maximum number of (queue, state) pairs to measure per database, starting with the most jobs."""
 
 NORMAL = 1.96
-"""Half the width of a 95 % interval, in standard errors."""
+"""Half the width of a 95% confidence interval, in standard errors."""
 
 
 def measure(
@@ -175,7 +178,7 @@ def _outside_queues(link: Link, database: FoundQueues, *, by_prefix: bool) -> It
 
 
 def _estimated(sizes: Sequence[int], total: int) -> tuple[int, int]:
-    """Return the total size, estimated from a sample, and half its 95 % interval."""
+    """Estimate the total size from a sample, and return it with its 95% margin of error."""
     sampled = len(sizes)
     if not sampled:
         return 0, 0

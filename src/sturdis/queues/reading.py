@@ -105,11 +105,11 @@ def _figures(
 ) -> Iterable[QueueFigures | Queue]:
     try:
         results = list(figures.look_at_all(link, names, now_ms))
-    except RefusedError:  # scripts are forbidden; plain commands return most of the figures
+    except RefusedError:  # scripts are not allowed, but plain commands provide most of the stats
         return _read_without_script(link, names)
     if not is_cluster:
         return results
-    # A script cannot follow keys to another master, as plain commands do.
+    # Unlike plain commands, a script cannot be redirected to another master.
     unread = [result for result in results if isinstance(result, Queue)]
     return [
         *(result for result in results if not isinstance(result, Queue)),

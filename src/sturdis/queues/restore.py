@@ -1,4 +1,7 @@
-"""`queues restore`: restores the jobs of a file, and undoes its fixes; docs/export.md#restoring."""
+"""`queues restore`: restore jobs and undo repairs from an export file.
+
+See docs/export.md#restoring.
+"""
 
 import secrets
 from array import array
@@ -52,7 +55,7 @@ def restore(
 
 
 def write_new_ids(server: str, renamed: Sequence[Conflict], file: Path | None = None) -> Path:
-    """Write a line with the old and new id of each job, to a new file or at the end of one.
+    """Append each job's old and new ID to `file`, or to a new file if none is given.
 
     Raises:
         OSError: It cannot be written.

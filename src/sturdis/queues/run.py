@@ -28,7 +28,7 @@ SEARCH_EVERY = 30.0
 """Seconds between two searches for new queues."""
 
 RETRY_SECONDS = 5.0
-"""Seconds between two searches while a master of a cluster does not answer."""
+"""Seconds between searches while a cluster master is unreachable."""
 
 REFUSAL = "cannot read the queues on this server"
 
@@ -37,7 +37,7 @@ SHARE = 50
 
 
 class Table(Struct, frozen=True):
-    """All queues of a server."""
+    """A table with a row for each queue on a server."""
 
     rows: tuple[Row, ...]
     """Sorted by urgency, the most urgent first."""
@@ -54,7 +54,7 @@ class Table(Struct, frozen=True):
 
 
 def watch(address: Address, *, every: float) -> Iterator[Table]:
-    """Yield the table again and again, for the first time after `every` seconds.
+    """Yield an updated table indefinitely, starting after `every` seconds.
 
     Args:
         address: The server's address.
@@ -74,7 +74,7 @@ def watch_server(
     progress: Progress | None = None,
     interrupted: Callable[[TargetError], None] | None = None,
 ) -> Iterator[Table]:
-    """Yield the table again and again; in a Sentinel group or a Cluster, also after a failover.
+    """Yield an updated table indefinitely, following Sentinel and Cluster failovers.
 
     Args:
         server: The server.

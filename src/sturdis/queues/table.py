@@ -22,20 +22,20 @@ class Row(Struct, frozen=True):
     """Delayed jobs that are not due yet."""
     failed: int
     failed_lately: int
-    """Jobs that failed within the last 10 minutes, and are kept."""
+    """Jobs that failed in the last 10 minutes and have not been removed."""
     oldest: float
-    """Seconds since the next waiting job was added; 0: none waits."""
+    """Seconds since the next waiting job was added, or 0 if no jobs are waiting."""
     added: float | None
-    """Jobs added per second; None: not known yet."""
+    """Jobs added per second, or None if not yet known."""
     finished: float | None
     """Jobs that ended or were removed, per second."""
     workers: int | None
-    """Connected workers; None: they are not visible."""
+    """Number of connected workers, or None if unknown."""
     is_paused: bool = False
     pause: str = ""
-    """Who paused it and why, if it was Sturdis."""
+    """Who paused the queue and why, if it was paused through Sturdis."""
     running: float = 0.0
-    """Seconds since the oldest active job was started; 0: none is active."""
+    """Seconds since the oldest active job started, or 0 if no jobs are active."""
     parents: int = 0
     """Parents of flows that wait for their children."""
 
@@ -56,10 +56,10 @@ ORDER = ("no workers", "failing", "paused", "behind", "")
 
 
 class Sight(Struct, frozen=True):
-    """All queues at one moment."""
+    """Statistics for all queues at a point in time."""
 
     at: float
-    """Seconds, by the monotonic clock."""
+    """Monotonic clock time, in seconds."""
     now_ms: int
     """Unix time."""
     figures: Mapping[Queue, QueueFigures]
@@ -131,7 +131,10 @@ def _waiting(figures: QueueFigures) -> int:
 
 
 def _workers(sight: Sight, queue: Queue) -> int | None:
-    """Return the number of connected workers; None: not visible, or some have no name."""
+    """Return the number of connected workers.
+
+    Return None if connections cannot be listed, or if only unnamed workers were found.
+    """
     if sight.workers is None:
         return None
     db = sight.db if queue.db is None else queue.db
@@ -148,7 +151,7 @@ def abbreviated(names: Sequence[str], most: int) -> list[str]:
 
 
 def total(found: Sequence[Row]) -> dict[str, int]:
-    """Return the jobs of all queues together, by column."""
+    """Return the job totals for each column, across all queues."""
     return {
         name: sum(getattr(row, name) for row in found)
         for name in ("waiting", "active", "delayed", "failed")

@@ -15,7 +15,7 @@ from sturdis.model.bullmq.queues import Queue
 
 
 class Export(contextlib.AbstractContextManager["Export"]):
-    """A new file, readable by its user alone, with one line for each job.
+    """A new file with one line per job, readable only by its owner.
 
     Every line has the format version, source and reason, so that they survive `grep` and `cat`.
 
@@ -44,7 +44,8 @@ class Export(contextlib.AbstractContextManager["Export"]):
         """A random id under which the server records this file, so that it can be renamed."""
         self._file: LineFile | None = None
         self._committed_size = 0
-        """The file is truncated to this size on exit. Later lines are of jobs not yet changed."""
+        """The file is truncated to this size on exit. Any later lines describe jobs that were not
+        changed."""
         self._is_folder_synced = False
         """Whether the new file's directory entry has been fsynced."""
         if path is not None:
@@ -52,7 +53,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
                 self._file = LineFile(path)
 
     def save(self, queue: Queue, state: str, jobs: Sequence[Job], release: int) -> None:
-        """Write the jobs; they are on the disk after `sync`.
+        """Write jobs to the file. Call `sync` to make them durable.
 
         Args:
             queue: The queue.
@@ -69,7 +70,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         )
 
     def save_fixes(self, queue: Queue, fixes: Iterable[dict[str, object]], release: int) -> None:
-        """Write the fields of `FixLine`s; they are on the disk after `sync`.
+        """Write `FixLine` records to the file. Call `sync` to make them durable.
 
         Raises:
             OutputError: `output.file`.
@@ -78,7 +79,7 @@ class Export(contextlib.AbstractContextManager["Export"]):
         self._write(shared | _queue_fields(queue) | fix for fix in fixes)
 
     def keep(self, queue: Queue, state: str, ids: Collection[bytes]) -> None:
-        """Write which of the saved jobs were not changed, so that they are never put back.
+        """Record which saved jobs were left unchanged, so that a restore skips them.
 
         Raises:
             OutputError: `output.file`.
@@ -127,7 +128,7 @@ def _queue_fields(queue: Queue) -> dict[str, object]:
 
 
 def values(queue: Queue, state: str, job: Job) -> dict[str, object]:
-    """Return a job for JSON. Bytes that are not UTF-8 become lone surrogates, as in file names."""
+    """Convert a job to a JSON-serializable dict, escaping invalid UTF-8 as surrogates."""
     line: dict[str, object] = {
         **_queue_fields(queue),
         "state": state,

@@ -1,7 +1,7 @@
 """Conditions on jobs, written in CEL, the expression language of Kubernetes.
 
-CEL runs no code. Without its macros over lists, which are left out here, an expression takes time
-and memory in proportion to its length and to the job: docs/decisions/queues.md#conditions.
+CEL cannot run arbitrary code. With its list macros disabled, an expression's time and memory use
+are proportional to its length and the job's size. See docs/decisions/queues.md#conditions.
 """
 
 import re
@@ -95,7 +95,7 @@ def condition(expression: str) -> Condition:
 
 
 class _Evaluator:
-    """Evaluates an expression, with placeholders for the characters that CEL cannot take."""
+    """Evaluates an expression, substituting placeholders for characters CEL cannot handle."""
 
     def __init__(self, environment: "cel.Env", expression: str, names: tuple[str, ...]) -> None:
         self._environment, self._expression, self._names = environment, expression, names

@@ -1,14 +1,17 @@
-"""How advice names Sturdis: as the user started it, such as `./node_modules/.bin/sturdis`.
+"""Track how Sturdis was invoked, so that suggested commands use the same form.
+
+For example, the user may have run `./node_modules/.bin/sturdis`.
 
 Write advice as f"{sturdis()} doctor", or with `Commands` if it names a target. Text for a rendered
 file or a container says plain "sturdis".
 """
 
 COMMAND = "STURDIS_COMMAND"
-"""Variable with the command that starts Sturdis; the npm launcher and containers set it."""
+"""Environment variable holding the command that runs Sturdis. Set by the npm launcher and in
+containers."""
 
 POD_NAMESPACE = "STURDIS_POD_NAMESPACE"
-"""Variable with the deployment's namespace, set only in the pod of `watch`."""
+"""Environment variable holding the deployment's namespace. Only set in the `watch` pod."""
 
 PLAIN_NAME = "sturdis"
 
@@ -17,19 +20,20 @@ _pod_namespace = ""
 
 
 def sturdis() -> str:
-    """Return what the user types to start Sturdis; in a program that imports it, `sturdis`."""
+    """Return the command used to invoke Sturdis, or "sturdis" when used as a library."""
     return _typed
 
 
 def pod_namespace() -> str:
-    """Return the deployment's namespace if this is the pod of `watch`; otherwise it is empty."""
+    """Return the deployment's namespace in the `watch` pod, or an empty string elsewhere."""
     return _pod_namespace
 
 
 def started_as(command: str, namespace: str = "") -> None:
     """Set what `sturdis()` and `pod_namespace()` return.
 
-    The command line calls this before it imports a verb, so constants of modules may hold advice.
+    The CLI calls this before importing a subcommand, so module-level constants can contain
+    suggested commands.
     """
     global _typed, _pod_namespace
     _typed, _pod_namespace = command, namespace

@@ -10,14 +10,14 @@ from sturdis.errors import SturdisError
 
 
 class Logger:
-    """Wraps `logging.getLogger(name)`, without the time that importing `logging` takes."""
+    """A wrapper for `logging.getLogger(name)` that avoids the cost of importing `logging`."""
 
     def __init__(self, name: str) -> None:
         self._name = name
 
     @property
     def is_enabled(self) -> bool:
-        """Whether debug messages are wanted. Check it before computing a costly argument."""
+        """Whether debug logging is enabled. Check this before computing an expensive argument."""
         # If nothing has imported `logging`, nothing can have configured it.
         if "logging" not in sys.modules:
             return False

@@ -1,4 +1,4 @@
-"""Finds the commands in advice, so that each can be shown in a form that is safe to paste."""
+"""Find the commands in advice text and format them so they are safe to copy and paste."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -7,7 +7,7 @@ from sturdis.text.invocation import sturdis
 
 _QUOTED = r"""'[^'\n]*'|"(?:[^"\\\n]|\\.)*\""""
 _WORDS = rf"""(?:{_QUOTED}|\\.|(?!   |[;,] |(?<![ ./])\. | again\b)[^'"\\\n])+"""
-"""Advice ends a command with a wide gap, or with punctuation; `.` and `..` are folders."""
+"""A command ends at three spaces or at punctuation. `.` and `..` are treated as directories."""
 
 _TOOLS = "sturdis|redis-cli|valkey-cli|kubectl|docker|sudo|sysctl|npm"
 FILE_TOOLS = "cp|ln|mkdir|mv|nsenter|rm|test -e"
@@ -15,14 +15,14 @@ FILE_TOOLS = "cp|ln|mkdir|mv|nsenter|rm|test -e"
 IN_QUOTES = rf"(?<!\w)(?:{_QUOTED})"
 
 COMMAND_INDENT = "  "
-"""Begins a line of advice that is meant to be copied."""
+"""Prefix that marks a line of advice as text to copy."""
 
 
 def as_text(line: str) -> str:
-    """Return a line that a user or an application wrote, so that no part of it can be a command.
+    """Quote untrusted text so that no part of it can be mistaken for a command.
 
-    It gets quotes if a shell or `split_commands` could act on it, or if it leaves a quote open,
-    which would expose the next text.
+    Quotes are added if a shell or `split_commands` could interpret the text, or if it has an
+    unclosed quote that would affect the text after it.
     """
     is_active = re.search(rf"[;&|<>`]|\$\(|(?<!\S)(?:{_TOOLS}|{FILE_TOOLS})(?: |$)", line)
     if is_active or re.search(r"""(?<!\w)'|\"""", re.sub(IN_QUOTES, " ", line)):
@@ -31,10 +31,10 @@ def as_text(line: str) -> str:
 
 
 def split_commands(advice: str) -> Iterator[tuple[str, str]]:
-    """Yield advice as pairs of prose and the command that follows it; the last has no command."""
+    """Split advice into (prose, command) pairs. The last pair has an empty command."""
     start = rf"(?:[A-Z_]+=\S+ )*(?:{re.escape(sturdis())}|{_TOOLS}) "
     pattern = (
-        rf"{IN_QUOTES}|`[^`\n]*`|"  # a quoted name is no command, whatever it says
+        rf"{IN_QUOTES}|`[^`\n]*`|"  # quoted text is never treated as a command
         rf"(?P<command>(?:^|(?<=^{COMMAND_INDENT})|(?<=[,:;] )|(?<=then )){start}{_WORDS}"
         rf"|(?<= ){start}{_WORDS}(?=   ))"
     )
@@ -47,7 +47,7 @@ def split_commands(advice: str) -> Iterator[tuple[str, str]]:
 
 
 def commands_last(advice: str) -> str:
-    """Return advice in which each command ends its line; what followed is indented below.
+    """Insert a line break after each command in `advice`, and indent the text that follows.
 
     Prose before a command stays on its line. It is often a condition, such as "or, if the loss is
     intended:", and it keeps that command from running when several lines are pasted.
@@ -63,7 +63,7 @@ def commands_last(advice: str) -> str:
 
 
 def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
-    """Return the lines in which advice is shown, and for each whether it is a command.
+    """Split advice into (line, is_command) pairs for display.
 
     In advice, a line that begins with `COMMAND_INDENT` is a command, or other text to copy. The
     line before it says what it is for. A command within a line is moved to a line of its own.
@@ -95,7 +95,7 @@ def advice_lines(advice: str, label: str = "") -> list[tuple[str, bool]]:
 
 
 def advice_steps(advice: str) -> list[str]:
-    """Return the steps of advice. Each includes its heading, and the commands below it."""
+    """Split advice into steps, each consisting of a heading and its commands."""
     return re.split(rf"(?<!:)\n(?!{COMMAND_INDENT})", advice) if advice else []
 
 
@@ -116,7 +116,7 @@ def wrapped(
 ) -> list[str]:
     """Wrap a line to `width` columns.
 
-    Commands and quoted text stay whole, however long they are: half of one must not be pasted.
+    Commands and quoted text are never split, so that users cannot paste a partial command.
 
     Args:
         line: The text.

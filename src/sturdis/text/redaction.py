@@ -1,4 +1,4 @@
-"""Removes passwords from messages that may repeat an address, also a mistyped one."""
+"""Redact passwords from messages that contain addresses, including malformed ones."""
 
 import re
 from collections.abc import Iterable
@@ -15,7 +15,7 @@ _ENDPOINT = re.compile(
     r"(?:\[[^\]]*\]|[^:@]*)(?::(?:[0-9]{1,5}|PORT))?(?:/[0-9A-Z]*)?(?:[?,]\w+=[^@]*)?"
     r"|/.*|\[USER@\].*"
 )
-"""The part after the scheme of an address without a login, or of a form in a help text."""
+"""Matches the part after the scheme in a URL without credentials, or in a help text placeholder."""
 
 _PASSWORD_OPTION = re.compile(
     r"([?&,;]\w*(?:password|pass|pwd|auth)=)[^\n]*?(?=$|\n|\s--)", re.IGNORECASE
@@ -24,14 +24,15 @@ _SCHEMELESS_LOGIN = re.compile(
     r"""(?:(?<=['(])|(?<=")(?<![Uu]ser "))(?!arn:)([\w./-]*:)(?!//)[^\n]*@(?!sha256:)(?=[\w\[/])"""
     r"""|(?<![^\s=])(?!arn:)([\w./-]*:)(?!//)\S*@(?!sha256:)(?=[\w\[/])"""
 )
-"""USER:PASSWORD@, with spaces if in quotes; not an image, an ARN or a user of Kubernetes."""
+"""Matches USER:PASSWORD@, allowing spaces inside quotes. Excludes image references, ARNs and
+Kubernetes user names."""
 _SCHEMELESS_WORD = re.compile(
     r"""(?<![^\s'"(=])(?!\S*:[/\\]|\S*…@)[^\s'"(]\S*@(?=[\w.-]+:[0-9]+\b|localhost|\[|[0-9.]{7})"""
 )
 
 
 def without_passwords(text: str, *, keep_users: bool = False, typed: Iterable[str] = ()) -> str:
-    """Return a text that may repeat what was typed, without the passwords in its addresses.
+    """Mask the passwords in any addresses in `text`, which may include raw user input.
 
     Args:
         text: A message.
@@ -73,7 +74,7 @@ def _is_redis(scheme: str) -> bool:
 
 
 def _url_end(text: str, start: re.Match[str]) -> int:
-    """Return where the URL ends: at white space, unless that may be within its password."""
+    """Return the index where a URL ends, allowing for whitespace inside its password."""
     boundary = _NEXT_URL.search(text, start.end())
     line = text[start.end() : boundary.start() if boundary else len(text)]
     word = re.split(r"\s", line, maxsplit=1)[0]

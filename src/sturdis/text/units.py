@@ -23,17 +23,17 @@ MAX = 2**63 - 1
 """Largest number of bytes: a signed 64-bit integer, as in Kubernetes and the servers."""
 
 LONGEST = 64
-"""Longest quantity in characters; 2^63 with all of Kubernetes' decimals has 29."""
+"""Maximum length of a quantity string. 2^63 at Kubernetes' full precision takes 29 characters."""
 
 QUANTITY = r"^[+]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?0*[0-9]{1,2}|[kMGTPE]|[KMGTPE]i)?$"
-"""JSON Schema pattern of what `parse_bytes` accepts, except for the size."""
+"""JSON Schema pattern for the syntax that `parse_bytes` accepts. It does not check the range."""
 
 
 def parse_bytes(written: str | int) -> int:
     """Return a Kubernetes quantity such as 1Gi, 1.5G or 1e9 in bytes, from 0 to 2^63 - 1.
 
-    Fractions of a byte are rounded up, as in Kubernetes. Its negative quantities, and those with
-    units below a byte, are rejected.
+    Fractional bytes are rounded up, as in Kubernetes. Negative quantities and units smaller than a
+    byte are rejected.
 
     Raises:
         ValueError: It is not a quantity of bytes.
@@ -57,7 +57,7 @@ def parse_bytes(written: str | int) -> int:
 
 
 def _hint(written: str | int) -> str:
-    """Return a suggestion for a quantity with a wrong unit, else examples."""
+    """Suggest a correction for a mistyped unit, or fall back to example values."""
     for suffix, meant in _MISTAKEN.items():
         number = str(written).removesuffix(suffix).strip()
         if str(written).endswith(suffix) and re.fullmatch(r"[0-9.]{1,20}", number):
@@ -70,7 +70,8 @@ _MISTAKEN = {
     "ti": "Ti", " Ki": "Ki", " Mi": "Mi", " Gi": "Gi", "KB": "k", "kB": "k", "MB": "M", "GB": "G",
     "TB": "T", "kb": "k", "mb": "Mi", "gb": "Gi", "K": "Ki", "g": "Gi", "t": "Ti",
 }  # fmt: skip
-"""Suffixes of other programs (mb and gb are redis.conf's), and what Kubernetes writes instead."""
+"""Maps suffixes used by other programs, such as redis.conf's mb and gb, to their Kubernetes
+equivalents."""
 
 
 def shortened(text: str, most: int = 60) -> str:
@@ -79,7 +80,7 @@ def shortened(text: str, most: int = 60) -> str:
 
 
 def printable(text: str) -> str:
-    """Return a name shortened to one line, escaped and quoted so that it stays text."""
+    """Escape, truncate and quote an untrusted name for safe display on one line."""
     plain = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)
     return as_text(shortened(plain))
 
@@ -102,7 +103,7 @@ def counted(number: int, noun: str, plural: str = "") -> str:
 
 
 def capitalized(text: str) -> str:
-    """Return one of our own sentences with a capital letter, unless a name or a command leads."""
+    """Capitalize a message, unless it starts with an identifier or a command."""
     prose, command = next(split_commands(text))
     if command and not prose:
         return text
@@ -150,7 +151,7 @@ def rounded_quantity(count: int) -> str:
 
 
 def human_bytes(count: int) -> str:
-    """Return a rounded size for people: 614.4 MiB, 1 GiB, 12 B."""
+    """Return a human-readable size, such as 614.4 MiB, 1 GiB or 12 B."""
     number, unit = _binary_size(count)
     return f"{number} {unit}B"
 
@@ -196,11 +197,12 @@ _CLOCK = re.compile(r"(?:([0-9]+) days?, )?([0-9]+):([0-5][0-9]):([0-5][0-9](?:\
 _ISO_8601 = re.compile(r"P((?:[0-9.]+[WD])*)(?:T((?:[0-9.]+[HMS])+))?")
 
 LONGEST_DURATION = 1000 * 365 * 86_400
-"""In seconds. A time that far from now is still a date, and fits a timeout of the system."""
+"""Small enough to give a valid date when added to the current time, and to use as a system timeout.
+"""
 
 
 def lasting_precisely(seconds: float) -> str:
-    """Return a duration as `lasting` does, but a short one in milliseconds."""
+    """Like `lasting`, but use milliseconds for durations under two seconds."""
     return f"{1000 * seconds:.0f}ms" if seconds < 2 else lasting(seconds)  # noqa: PLR2004
 
 

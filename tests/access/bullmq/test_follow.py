@@ -1,4 +1,4 @@
-"""The reader of events, on a real server."""
+"""Tests for reading queue events from a real server."""
 
 import pytest
 

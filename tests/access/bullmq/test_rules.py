@@ -1,4 +1,4 @@
-"""The rules about lost jobs, over everything that a source can know."""
+"""Tests the lost-job rules with every combination of inputs."""
 
 from itertools import product
 from typing import get_args

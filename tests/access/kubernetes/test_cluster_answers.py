@@ -1,4 +1,4 @@
-"""What answers in place of an API server, and what this machine does not give: told plainly."""
+"""Error reporting for unexpected API server responses and local failures."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What is said where a pod's server refuses the password of its deployment."""
+"""Error messages for a pod that rejects its deployment's password."""
 
 import pytest
 

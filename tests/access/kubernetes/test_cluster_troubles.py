@@ -1,4 +1,4 @@
-"""Why a deployment does not serve, told from what an API server shows."""
+"""Diagnosing an unavailable deployment from its Kubernetes objects."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""What is said when the API server refuses a change."""
+"""Error messages for changes that the API server rejects."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The machine of a server: this one, as Linux shows it, or one laid out in a folder."""
+"""Reading host facts from real and simulated /proc and /sys trees."""
 
 import os
 import shutil

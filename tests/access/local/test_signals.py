@@ -1,4 +1,4 @@
-"""Who hears the signals that ask a program to end: whoever heard them before, in the end."""
+"""Handling of termination signals, and restoring the previous handlers."""
 
 import os
 import signal
@@ -12,7 +12,7 @@ from sturdis.access.local import signals
 
 @pytest.fixture
 def heard():
-    """Hear SIGTERM as a program that uses Sturdis may; give what was heard."""
+    """Install a custom SIGTERM handler, and yield the signals that it receives."""
     told: list[int] = []
     before = signal.signal(signal.SIGTERM, lambda number, _frame: told.append(number))
     yield told

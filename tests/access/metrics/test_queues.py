@@ -1,4 +1,4 @@
-"""Our metrics of queues, against what BullMQ itself tells of the same queues."""
+"""Compares our queue metrics with the counts that BullMQ reports."""
 
 import asyncio
 import json

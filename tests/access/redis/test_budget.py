@@ -1,4 +1,4 @@
-"""Reads within the budget give what an unbounded read gives, or say what they left out."""
+"""Memory-bounded reads return the same data as unbounded reads, or report omissions."""
 
 import json
 import math

@@ -1,4 +1,4 @@
-"""Servers that lie: no verb runs out of memory or time, or lets them write to the terminal."""
+"""A malicious server cannot exhaust memory, hang a command or control the terminal."""
 
 import collections
 import os

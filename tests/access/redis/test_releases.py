@@ -1,4 +1,4 @@
-"""What depends on a server's release, on every release of the matrix."""
+"""Version-dependent behavior, tested on every server in the matrix."""
 
 import json
 import os

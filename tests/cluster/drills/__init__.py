@@ -1,1 +1,1 @@
-"""Faults of the deployment in a cluster, under BullMQ load from other pods, with a ledger."""
+"""Fault injection tests that track every job of a BullMQ workload in a cluster."""

@@ -1,4 +1,4 @@
-"""The deployment that faults happen to, at the address that clients are given."""
+"""A deployment for fault injection tests."""
 
 import contextlib
 import json
@@ -29,21 +29,21 @@ from tests.cluster.deployments import Deployed
 NAME = "redis-0"
 SECRET = "redis-auth"
 ENGINE = 'engine: {image: "redis:8.0.2"}\n'
-"""The server, where the lines of a test name none."""
+"""The default engine, used unless a test specifies one."""
 
 TORN = b"*1\r\n$5\r\nMULTI\r\n*3\r\n$3\r\nSET\r\n$4\r\nhalf\r\n$4\r\ndo"
-"""A transaction as a kill leaves it at the end of the file: no server loads it as a whole, and some
+"""An incomplete transaction left at the end of an AOF by a crash. No server can load it, and some
 append to it."""
 
 
 def now() -> int:
-    """Give the time in milliseconds since 1970."""
+    """Return the time in milliseconds since 1970."""
     return time.time_ns() // 1_000_000
 
 
 @dataclass(frozen=True)
 class Faulty:
-    """A deployment that runs, seen from here through a forwarded port."""
+    """A running deployment, accessed through a forwarded port."""
 
     deployed: Deployed
     local: Address
@@ -54,20 +54,20 @@ class Faulty:
         return self.deployed.namespace
 
     def apply(self, lines: str = "") -> None:
-        """Bring it to the spec with more lines to it, and return when it serves."""
+        """Apply the config with extra lines and wait until the server is ready."""
         engine = "" if "engine:" in lines else ENGINE
         self.deployed.file.write_text(f"namespace: {self.namespace}\n{engine}{lines}")
         done = self.deployed.sturdis("apply", "--yes")
         assert done.returncode == 0, done.stdout + done.stderr
 
     def status(self) -> Any:
-        """Give what the kubelet tells of the server's container."""
+        """Return the status of the Redis container."""
         pod = self.deployed.get("pod", NAME)
         (found,) = (one for one in pod["status"]["containerStatuses"] if one["name"] == "redis")
         return found
 
     def uid(self) -> str:
-        """Give what tells this pod from others of its name."""
+        """Return the pod's UID."""
         return str(self.deployed.get("pod", NAME)["metadata"]["uid"])
 
     def says(self, *words: str) -> str:
@@ -76,13 +76,13 @@ class Faulty:
         return self.deployed.kubectl(*command)
 
     def log(self) -> str:
-        """Give what the server's container has said since its last start."""
+        """Return the Redis container's log since its last start."""
         return self.deployed.kubectl("logs", NAME, "-c", "redis")
 
 
 @contextlib.contextmanager
 def marked_node(redis: Faulty) -> Iterator[str]:
-    """Mark the server's node for drills, and give its name."""
+    """Label the server's node to allow drills, and yield its name."""
     cluster = redis.deployed.cluster
     node = str(redis.deployed.get("pod", NAME)["spec"]["nodeName"])
     cluster.kubectl(
@@ -95,7 +95,7 @@ def marked_node(redis: Faulty) -> Iterator[str]:
 
 
 class TornAndKilled:
-    """A fault: its server, a process of this machine's own nodes, ended with SIGKILL as it writes.
+    """A fault that kills a server on the local cluster in the middle of a write.
 
     Half a transaction is left at the end of its file each time.
     """
@@ -109,7 +109,7 @@ class TornAndKilled:
         self._restarts = self._faulty.status()["restartCount"]
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Look at its fsyncs, stop it, tear its file's end, and end it."""
+        """Record the fsync state, append a partial transaction, and kill the server."""
         pid = self._pid()
         info = self._info()
         os.kill(pid, signal.SIGSTOP)
@@ -123,7 +123,7 @@ class TornAndKilled:
         return (killed,)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Return when its container was started again and is ready."""
+        """Wait until the container has restarted and is ready."""
         restarts = "{.status.containerStatuses[?(@.name=='redis')].restartCount}"
         deployed, timeout = self._faulty.deployed, f"--timeout={seconds:.0f}s"
         again = f"--for=jsonpath={restarts}={self._restarts + number}"
@@ -132,7 +132,7 @@ class TornAndKilled:
         return (Served(now(), number, self._pid()),)
 
     def figures(self) -> Figures:
-        """Give none: the test looks itself."""
+        """Return no metrics, since the test makes its own checks."""
         return {}
 
     def _info(self) -> dict[str, str]:
@@ -153,9 +153,9 @@ class TornAndKilled:
 
 
 def _servers() -> Iterator[int]:
-    """Give the processes of servers on this machine, also those in containers."""
+    """Yield the PIDs of all local Redis servers, including those in containers."""
     for folder in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
+        with contextlib.suppress(OSError):  # the process has exited
             if (folder / "comm").read_text().strip() == "redis-server":
                 yield int(folder.name)
 
@@ -169,7 +169,7 @@ def faulty(
     password: bool = False,
     namespace: str = "",
 ) -> Iterator[Faulty]:
-    """Apply the default spec, with more lines to it, and take it away again."""
+    """Deploy the default config plus `lines`, and remove the deployment on exit."""
     name = namespace or f"sturdis-{secrets.token_hex(4)}"
     with ExitStack() as parts:
         parts.enter_context(cluster.namespace(name))

@@ -1,4 +1,4 @@
-"""What tests do to the deployment in the place of a drill's fault; and drills as they are typed."""
+"""Helpers for running drills from the CLI, or with a fault supplied by the test."""
 
 import json
 import uuid
@@ -26,12 +26,12 @@ from tests.cluster.machine.places import HOOKS
 from tests.support.running import sturdis
 
 LOAD = LoadSpec(rate=20.0, lock_duration=2000, stalled_interval=1000)
-"""BullMQ's own 30 s and 30 s would make the last verdict wait for 90 s."""
+"""BullMQ's 30-second defaults would delay the final verdict by 90 seconds."""
 
 SCENARIO = Scenario(
     name="of-a-test",
     hypothesis="What the test does costs no acknowledged job.",
-    fault=PodDelete(),  # the test's own act takes its place
+    fault=PodDelete(),  # replaced by the test's fault
     undo="The test does it.",
     needs=(),
     load=LOAD,
@@ -45,7 +45,7 @@ SCENARIO = Scenario(
 
 @dataclass
 class Act:
-    """A fault that is what a test does; it is over when that returns."""
+    """A fault that runs a callback and ends when the callback returns."""
 
     do: Callable[[], object]
 
@@ -65,7 +65,7 @@ class Act:
 
 @dataclass
 class _Acted:
-    """A target whose fault is the test's."""
+    """A drill target that injects a fault supplied by the test."""
 
     target: ClusterDrillTarget
     fault: Callable[[BrokenDeployment, DrillRun], Fault]
@@ -89,7 +89,7 @@ def under_load(
     fault: Callable[[BrokenDeployment, DrillRun], Fault],
     scenario: Scenario = SCENARIO,
 ) -> Outcome:
-    """Do something to the deployment under load, before and after it, and account for each job."""
+    """Inject a fault while a workload runs, and check the outcome of every job."""
     choices = Choices(
         redis.deployed.cluster.context,
         in_cluster=True,
@@ -103,24 +103,24 @@ def under_load(
 
 
 def act(do: Callable[[], object]) -> Callable[[BrokenDeployment, DrillRun], Fault]:
-    """Take what a test does for a fault."""
+    """Wrap a callback as a fault factory."""
     return lambda _on, _run: Act(do)
 
 
 def told(run: DrillRun, kind: type[Event], since: int = 0) -> int:
-    """Count the events of a kind that the logs of a run hold until now, from a time on."""
+    """Count the events of a given type that were logged at or after `since`."""
     found = load_log.read(run.folder)
     return sum(isinstance(event, kind) and event.at >= since for event in found)
 
 
 def first(run: DrillRun, kind: type[Event]) -> int:
-    """Give when the first event of a kind was, in milliseconds since 1970."""
+    """Return the time of the first event of a given type, in Unix milliseconds."""
     found = load_log.read(run.folder)
     return min(event.at for event in found if isinstance(event, kind))
 
 
 def line(what: str, outcome: Outcome) -> str:
-    """Give what it cost, as people read it."""
+    """Return a one-line summary of a drill's outcome."""
     assert outcome.account, outcome.reasons
     return _line(what, outcome.figures)
 
@@ -135,7 +135,7 @@ def _line(what: str, figures: Figures) -> str:
 
 
 def holds(outcome: Outcome) -> None:
-    """Nothing acknowledged was lost, and each job was done."""
+    """Assert that every acknowledged job was processed."""
     assert outcome.account
     assert outcome.verdict is Verdict.PASS, outcome.reasons
     assert outcome.account.fates[Fate.PROCESSED] == len(outcome.account.entries) > 0
@@ -143,11 +143,11 @@ def holds(outcome: Outcome) -> None:
 
 @dataclass(frozen=True)
 class Drilled:
-    """What `sturdis drill run` answered."""
+    """The result of `sturdis drill run`."""
 
     status: int
     run: dict[str, Any]
-    """The one run; empty: there was none."""
+    """The report of the run, or an empty dict if nothing ran."""
     aside: str
 
     def line(self, what: str) -> str:
@@ -155,25 +155,25 @@ class Drilled:
 
 
 def where(redis: Faulty, *, context: str = "") -> Sequence[str]:
-    """Give the options that name the deployment."""
+    """Return the options that name the deployment."""
     deployed = redis.deployed
     return ("--context", context or deployed.cluster.context, "--spec", str(deployed.file))
 
 
 def typed(redis: Faulty, name: str, *, hooks: bool = True, context: str = "") -> Sequence[str]:
-    """Give what is typed to run a drill."""
+    """Return the command-line arguments for running a drill."""
     hands = ("--hooks", str(HOOKS)) if hooks else ()
     return ("drill", "run", name, "--seed", "9", *where(redis, context=context), *hands)
 
 
 def left(redis: Faulty) -> list[str]:
-    """Give what a drill has left in the namespace."""
+    """Return the pods and ConfigMaps left behind by a drill."""
     listed = redis.deployed.kubectl("get", "pods,configmaps", "--output=name").split()
     return [one for one in listed if "-drill-" in one]
 
 
 def drill(redis: Faulty, name: str, *words: str, **how: Any) -> Drilled:
-    """Run one drill as it is typed."""
+    """Run a drill through the CLI."""
     answer = sturdis(*typed(redis, name, **how), *words, "--json", timeout=400)
     told = json.loads(answer.stdout)
     assert "runs" in told, told
@@ -181,7 +181,7 @@ def drill(redis: Faulty, name: str, *words: str, **how: Any) -> Drilled:
 
 
 def passes(drilled: Drilled) -> None:
-    """The drill passed."""
+    """Assert that the drill passed without losing jobs."""
     assert drilled.status == 0, (drilled.run, drilled.aside)
     assert drilled.run["figures"]["lost"] == 0
     assert drilled.run["figures"]["processed"] == drilled.run["figures"]["acknowledged"] > 0

@@ -1,4 +1,4 @@
-"""What changes by people cost BullMQ's clients in other pods: nothing that was acknowledged."""
+"""Operator changes lose no acknowledged jobs of BullMQ clients in other pods."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`sturdis drill` on a deployment in a cluster: what comes with Sturdis, as it is typed."""
+"""Runs the built-in drills against a Kubernetes deployment."""
 
 import json
 import re

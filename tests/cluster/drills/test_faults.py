@@ -1,4 +1,4 @@
-"""What faults cost BullMQ's clients in other pods that no drill of ours injects so: nothing."""
+"""Job durability under faults that the built-in drills do not inject."""
 
 import re
 

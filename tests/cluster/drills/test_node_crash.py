@@ -1,4 +1,4 @@
-"""A node that loses its power under BullMQ's clients; and a drill that is killed just then."""
+"""Node power loss under BullMQ load, and cleanup after a killed drill."""
 
 import json
 import os

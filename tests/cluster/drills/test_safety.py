@@ -1,4 +1,4 @@
-"""What a drill in a cluster leaves alone, what it says of its hooks, and a Ctrl-C."""
+"""Safety checks, hook errors and Ctrl-C handling for drills on Kubernetes."""
 
 import json
 import signal

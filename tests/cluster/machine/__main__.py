@@ -26,7 +26,7 @@ KITS = {
     "scores": (binaries.SCORES,),
     "helm": (binaries.HELM,),
 }
-"""What `build` builds, by the word behind it."""
+"""Maps the argument of `build` to the toolkits that it builds."""
 
 COMMANDS_ARE = (
     "there are up, down, env, build, images; fail, cut, return and power-on with a node's name; "
@@ -48,7 +48,7 @@ INTERRUPTED = 130
 
 
 def main(words: list[str]) -> int:
-    """Do one command and give the exit status."""
+    """Run a command and return its exit code."""
     try:
         _do(words)
     except MachineError as error:

@@ -1,4 +1,4 @@
-"""Container images as OCI archives, made from files of this machine: no registry is asked.
+"""Build OCI image archives from local files, without a registry.
 
 Entries carry no owner and no time, so the same files give the same image.
 """
@@ -21,7 +21,7 @@ MEDIA = "application/vnd.oci.image"
 
 
 class Layer:
-    """The one layer of an image, written to a tar as it is put together; first come, first kept."""
+    """An image layer streamed to a tar file. The first entry for each path wins."""
 
     def __init__(self, tar: tarfile.TarFile) -> None:
         self._tar = tar
@@ -52,7 +52,7 @@ class Layer:
         self._add(entry, text.encode())
 
     def file(self, inside: str, host: Path) -> None:
-        """Add what `host` is or points to, with its permissions."""
+        """Add a host file with its permissions, following symlinks."""
         entry = tarfile.TarInfo(inside)
         entry.size, entry.mode = host.stat().st_size, host.stat().st_mode & 0o755
         self._add(entry, host)
@@ -64,7 +64,7 @@ class Layer:
             self.file(merged(library), Path(library))
 
     def tree(self, inside: str, host: Path) -> None:
-        """Add a folder with all that is in it."""
+        """Add a directory recursively."""
         for folder, folders, files in os.walk(host):
             folders.sort()
             at = Path(inside, Path(folder).relative_to(host))
@@ -81,21 +81,21 @@ class Layer:
 
 
 def merged(path: str) -> str:
-    """Give where a file lies once /lib and its like are links into /usr."""
+    """Return the path of a file in a merged-/usr layout."""
     inside = path.lstrip("/")
     return f"usr/{inside}" if inside.split("/")[0] in MERGED else inside
 
 
 @cache
 def libraries(program: Path) -> tuple[str, ...]:
-    """Give the libraries that a program needs, the loader among them; empty: it is static."""
+    """Return a binary's shared libraries and loader, or nothing if it is static."""
     told = subprocess.run(["ldd", program], capture_output=True, text=True, check=False).stdout
     return tuple(os.path.normpath(word) for word in told.split() if word.startswith("/"))
 
 
 @dataclass(frozen=True)
 class Config:
-    """What an image says of how it is run."""
+    """The runtime configuration of an image."""
 
     entrypoint: Sequence[str] = ()
     command: Sequence[str] = ()
@@ -105,13 +105,13 @@ class Config:
 
 
 class Archive:
-    """An OCI archive in the making: a layer, then the texts that name it by its hash."""
+    """Writes layers and their metadata to an OCI archive."""
 
     def __init__(self, archive: tarfile.TarFile) -> None:
         self._archive = archive
 
     def blob(self, kind: str, source: io.BufferedIOBase) -> dict[str, object]:
-        """Add a blob and give what refers to it."""
+        """Add a blob and return its descriptor."""
         source.seek(0)
         digest = hashlib.file_digest(source, "sha256").hexdigest()
         size = source.seek(0, os.SEEK_END)
@@ -122,11 +122,11 @@ class Archive:
         return {"mediaType": f"{MEDIA}.{kind}", "digest": f"sha256:{digest}", "size": size}
 
     def json_blob(self, kind: str, value: object) -> dict[str, object]:
-        """Add a value as JSON and give what refers to it."""
+        """Add a JSON blob and return its descriptor."""
         return self.blob(f"{kind}+json", io.BytesIO(json.dumps(value).encode()))
 
     def text(self, name: str, value: object) -> None:
-        """Add one of the two files that the format names itself."""
+        """Add a top-level JSON file, such as index.json."""
         data = json.dumps(value).encode()
         entry = tarfile.TarInfo(name)
         entry.size = len(data)
@@ -155,7 +155,7 @@ def write(path: Path, name: str, layers: Sequence[io.BufferedIOBase], config: Co
 
 @contextlib.contextmanager
 def layer_of(path: Path) -> Iterator[io.BufferedIOBase]:
-    """Open the layer of an archive that `write` made with one."""
+    """Open the layer of a single-layer archive created by `write`."""
     with tarfile.open(path) as tar:
         layer = tar.extractfile(tar.getmembers()[0])
         assert isinstance(layer, io.BufferedReader), path

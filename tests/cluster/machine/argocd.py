@@ -20,7 +20,7 @@ from tests.cluster.machine.places import AGENTS_KUBECONFIG, STATE, TRIXIE
 MEMBER = "argocd"
 NAMESPACE = "argocd"
 PORTS = {"redis": 23810, "repo-server": 23811, "repo-metrics": 23812, "metrics": 23813}
-"""All of 127.0.0.1, but the controller's metrics."""
+"""All ports bind to 127.0.0.1, except for the controller's metrics port."""
 RESYNC_SECONDS = 10
 LOCK = Path("/run/sturdis-argocd.lock")
 
@@ -34,12 +34,12 @@ PROJECT = {
         "clusterResourceWhitelist": [{"group": "*", "kind": "*"}],
     },
 }
-"""As Argo CD's API server makes it at its first start, which is not part of this."""
+"""The default project, normally created by Argo CD's API server, which is not run here."""
 
 
 @contextlib.contextmanager
 def running() -> Iterator[None]:
-    """Have it run for one run of tests; another one waits until this has ended.
+    """Run Argo CD while holding a lock that blocks other test runs.
 
     Raises:
         MachineError: It did not start.
@@ -54,7 +54,7 @@ def running() -> Iterator[None]:
 
 
 def start() -> None:
-    """Start it anew, and return when it serves.
+    """Restart Argo CD and wait until it is ready.
 
     Raises:
         MachineError: It did not.
@@ -80,7 +80,7 @@ def start() -> None:
 
 
 def stop() -> None:
-    """End its processes; its objects stay on the API server."""
+    """Stop the Argo CD processes, leaving its Kubernetes objects in place."""
     processes.kill(MEMBER)
     shutil.rmtree(STATE / MEMBER, ignore_errors=True)
 
@@ -112,7 +112,7 @@ def _start_redis(folder: Path) -> None:
 
 
 def _spawn(built: Path, name: str, *options: str) -> None:
-    """Start one of its programs."""
+    """Start an Argo CD component."""
     folder = STATE / MEMBER
     environment = {
         # https://kubernetes.default.svc is then what KUBECONFIG names.

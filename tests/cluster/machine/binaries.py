@@ -1,4 +1,4 @@
-"""Getting programs that Debian has no package of into the cache.
+"""Install and cache the binaries that Debian does not package.
 
 If micromamba is on PATH, Kubernetes, CoreDNS, Argo CD and Helm come from conda-forge, in seconds.
 Everything else is built from the Go modules in tests/cluster/modules. Programs that can share
@@ -29,16 +29,16 @@ DEFINITIONS = "example/prometheus-operator-crd/monitoring.coreos.com"
 
 @dataclass(frozen=True)
 class Kit:
-    """What is built together: its folder in the cache, and what is in it."""
+    """A set of binaries and manifests that are built and cached together."""
 
     cached: str
     module: Path
     programs: Mapping[str, tuple[str, ...]]
-    """Package to the names of its program; one of several names is what it is called."""
+    """Maps each Go package to its binary names. Multi-call binaries have several."""
     crds: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    """Module to manifests in it."""
+    """Maps each Go module to the manifests to copy from it."""
     packages: tuple[str, ...] = ()
-    """Packages of conda-forge that have programs of the kit, too."""
+    """The conda-forge packages that provide prebuilt binaries."""
     compiler: str = ""
     """Flags of Go's compiler."""
     aliases: Mapping[str, str] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class Kit:
 
     @cached_property
     def key(self) -> str:
-        """Key of what the binaries are built from."""
+        """A cache key derived from the build inputs."""
         told = (FLAGS, self.programs, self.crds, self.packages, self.compiler)
         sources = sorted(path for path in self.module.rglob("*") if path.is_file())
         return key_of([repr(told).encode(), *(path.read_bytes() for path in sources)])
@@ -150,12 +150,12 @@ def build(say: Callable[[str], None], kit: Kit = CLUSTER) -> Path:
 
 
 def missing(kit: Kit, *names: str) -> list[str]:
-    """Return what is not built of these parts of a kit."""
+    """Return the names that have not been built yet."""
     return [name for name in names if not (folder(kit) / name).exists()]
 
 
 def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str], None]) -> None:
-    """Install those of the programs that conda-forge's packages have, if they can be fetched."""
+    """Install the binaries that are available from conda-forge."""
     prefix = target / "packages.partial"
     command = ("micromamba", "create", "--yes", "--quiet", "--prefix", prefix)
     try:
@@ -174,7 +174,7 @@ def _install(kit: Kit, target: Path, programs: Iterable[str], say: Callable[[str
 
 
 def _build(kit: Kit, package: str, target: Path, names: tuple[str, ...]) -> None:
-    """Build a program, and give it all of its names."""
+    """Build a binary and hard-link it under each of its names."""
     first, *others = (target / name for name in names)
     partial = first.with_suffix(".partial")
     # The compiler is faster if it collects garbage only when it has to.
@@ -205,7 +205,7 @@ def _stamp() -> str:
 
 
 def _version(module: str) -> str:
-    """Return the version of a module that the lock has."""
+    """Return the version of a module pinned in go.mod."""
     lock = (CLUSTER.module / "go.mod").read_text()
     found = re.search(rf"(?m)^\t{re.escape(module)} (v\S+)", lock)
     assert found is not None, f"{CLUSTER.module} does not lock {module}"
@@ -227,7 +227,7 @@ def crds(target: Path, kit: Kit = CLUSTER) -> Path:
 
 
 def _downloaded(module: str) -> Path:
-    """Have `module` in Go's own cache, held to the lock's hash, and return its folder there."""
+    """Download and verify a pinned Go module, and return its cache directory."""
     named = f"{module}@{_version(module)}"
     told = processes.run("go", "mod", "download", "-json", named, cwd=CLUSTER.module)
     found = re.search(r'"Dir": "([^"]+)"', told)
@@ -236,7 +236,7 @@ def _downloaded(module: str) -> Path:
 
 
 def _keep_only(target: Path) -> None:
-    """Remove earlier builds, but for the one that runs: a node that returns starts from it."""
+    """Remove old builds, except the running one, which is needed to restart nodes."""
     running = {Path(UP.read_text())} if UP.exists() else set()
     for other in {*target.parent.iterdir()} - {target} - running:
         shutil.rmtree(other)

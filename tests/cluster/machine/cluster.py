@@ -1,4 +1,4 @@
-"""The cluster as a whole: up, down, and what can be done to its nodes."""
+"""Start and stop the test cluster, and inject node faults."""
 
 import contextlib
 import fcntl
@@ -48,12 +48,12 @@ def is_up() -> bool:
 
 
 def kubectl(*words: str | Path, given: str | None = None) -> str:
-    """Run kubectl as the cluster's administrator and give what it printed."""
+    """Run kubectl as the cluster administrator and return its output."""
     return processes.run(KUBECTL, f"--kubeconfig={AGENTS_KUBECONFIG}", *words, given=given)
 
 
 def up(say: Callable[[str], None]) -> None:
-    """Bring it up, or what of it does not run; return when all nodes are ready and names resolve.
+    """Start any stopped components, and wait until all nodes and DNS are ready.
 
     Raises:
         MachineError: Something is missing, was not built or did not start.
@@ -75,7 +75,7 @@ def up(say: Callable[[str], None]) -> None:
 
 
 def reset_node_down_policy() -> None:
-    """Give Longhorn's policy for nodes that are down its default, which is to do nothing."""
+    """Reset Longhorn's node-down policy to its default, which is to do nothing."""
     setting = {
         "apiVersion": "longhorn.io/v1beta2",
         "kind": "Setting",
@@ -86,32 +86,32 @@ def reset_node_down_policy() -> None:
 
 
 def down() -> None:
-    """End and remove all of it; what is cached stays."""
+    """Stop and remove the cluster, keeping the cache."""
     needs.check_root()
     with _alone():
         _clear()
 
 
 def fail(node: Node) -> None:
-    """Crash a node: its processes die and its link goes down, and nobody is told."""
+    """Kill a node's processes and disconnect it without notifying the API server."""
     _check_up()
     nodes.crash(node)
 
 
 def bring_back(node: Node) -> None:
-    """Start a crashed node, or join one that was cut off; return when it is ready again."""
+    """Restart or reconnect a node, and wait until it is ready."""
     _check_up()
     _revive(node, Path(UP.read_text()))
 
 
 def power_on(node: Node) -> None:
-    """Do the same, and leave it to others to take the taint of a node that is off away."""
+    """Restart or reconnect a node without removing its out-of-service taint."""
     _check_up()
     _start_again(node, Path(UP.read_text()))
 
 
 def cut(node: Node) -> None:
-    """Cut a node off; all that runs on it runs on."""
+    """Disconnect a node from the network, leaving its processes running."""
     _check_up()
     nodes.cut(node)
 
@@ -140,21 +140,21 @@ def _start(built: Path, archives: list[Path]) -> None:
 
 
 def _revive(node: Node, built: Path) -> None:
-    """Start a node that crashed, join one that is cut off, and return when it takes pods."""
+    """Restart or reconnect a node, and wait until it is schedulable."""
     _start_again(node, built)
     with contextlib.suppress(MachineError):  # it has no such taint
         kubectl("taint", "node", node.name, "node.kubernetes.io/out-of-service-")
-    # The controllers take their own off once they have seen it ready.
+    # The controllers remove their own taints once the node is ready.
     processes.wait(f"{node.name} takes pods", partial(_takes_pods, node))
 
 
 def _start_again(node: Node, built: Path) -> None:
-    """Start a node that crashed, join one that is cut off, and return when it is ready."""
+    """Restart or reconnect a node, and wait until it is ready."""
     began = datetime.now(UTC)
     nodes.join(node)
     if not nodes.is_running(node):
         nodes.start(node, built)
-        # What the API server holds of the node is from before the crash.
+        # The node status on the API server is stale after a crash.
         processes.wait(f"{node.name} tells that it lives", partial(_lives, node, began))
     kubectl("wait", f"node/{node.name}", "--for=create", TIMEOUT)
     processes.wait(f"{node.name} has its images", partial(nodes.has_images, node))

@@ -19,18 +19,19 @@ from tests.cluster.machine.places import (
 
 FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 FORWARDED = STATE / "ip_forward"
-"""What the machine's setting was before."""
+"""Stores the host's original IP forwarding setting."""
 BRIDGE_MAC = "02:00:0a:c9:00:01"
-"""Without one it takes the lowest of its links, and earlier nodes send to the old one for 50 s."""
+"""Without a fixed MAC, the bridge adopts the lowest address of its ports, and existing nodes keep
+using the old address for 50 seconds."""
 ETCD = "http://127.0.0.1:23790"
 ETCD_PEER = "http://127.0.0.1:23800"
 GRACE_SECONDS = 10
-"""A node that is silent for so long is NotReady; Kubernetes' own 50 s would make tests wait."""
+"""How long before an unresponsive node is NotReady. The 50s default would slow tests."""
 ADMISSION = STATE / "admission.json"
 
 
 def start(binaries: Path) -> None:
-    """Start all of it and return when the API server says that it serves."""
+    """Start the control plane and wait until the API server is ready."""
     _make_bridge()
     _start_etcd()
     _start_api_server(binaries)
@@ -59,7 +60,7 @@ def serves() -> bool:
 
 
 def remove_bridge() -> None:
-    """Take the bridge away, with the routes over it, and give forwarding its setting back."""
+    """Remove the bridge and its routes, and restore the IP forwarding setting."""
     subprocess.run(["ip", "link", "del", BRIDGE], capture_output=True, check=False)
     if FORWARDED.exists():
         FORWARDING.write_text(FORWARDED.read_text())
@@ -103,7 +104,7 @@ def _start_api_server(binaries: Path) -> None:
 
 
 def _admission() -> dict[str, object]:
-    """Return the rule that pods stay off nodes that tests crash, unless their namespace asks."""
+    """Return an admission config that schedules pods on stable nodes by default."""
     selectors = {"clusterDefaultNodeSelector": f"{POOL}={STEADY}"}
     return {
         "apiVersion": "apiserver.config.k8s.io/v1",

@@ -1,4 +1,4 @@
-"""Keys, certificates and tokens of a cluster that is being made, and its kubeconfigs."""
+"""Generate the keys, certificates, tokens and kubeconfigs for a new cluster."""
 
 import json
 import secrets
@@ -26,7 +26,7 @@ CHEAP_TO_SIGN = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 
 
 def make() -> None:
-    """Make all of them anew."""
+    """Generate all credentials."""
     FOLDER.mkdir(mode=0o700)
     key, crt, names = FOLDER / "ca.key", CA, FOLDER / "names"
     _openssl("req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", key, "-out", crt,
@@ -59,7 +59,7 @@ def _private(path: Path, text: str) -> None:
 
 
 def _kubeconfig(contexts: dict[str, tuple[str, str]]) -> dict[str, object]:
-    """Give a kubeconfig of the contexts: name to user and token. JSON is YAML as well."""
+    """Build a kubeconfig from a mapping of context names to (user, token) pairs."""
     return {
         "apiVersion": "v1",
         "kind": "Config",

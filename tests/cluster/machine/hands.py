@@ -1,4 +1,4 @@
-"""What the hooks of drills do to a server on a node of this machine: tests/cluster/hooks.yaml."""
+"""Fault injection for the drill hooks in tests/cluster/hooks.yaml."""
 
 import os
 import signal
@@ -41,7 +41,7 @@ def partition(pod: str) -> None:
 
 
 def heal(pod: str) -> None:
-    """Let them pass again; harmless where they do, or the pod is gone."""
+    """Remove a pod's network partition, if there is one."""
     for pid in _members(pod):
         delete = (*_inside(pid), "delete", "table", "inet", TABLE)
         subprocess.run(delete, capture_output=True, check=False)
@@ -64,12 +64,12 @@ def _inside(pid: int) -> tuple[str, ...]:
 
 
 def _members(group: str) -> Iterator[int]:
-    """Give the processes whose control group names a container, or the UID of a pod."""
+    """Yield the PIDs whose cgroup contains the given container ID or pod UID."""
     for folder in Path("/proc").glob("[0-9]*"):
         try:
             if group and group in (folder / "cgroup").read_text():
                 yield int(folder.name)
-        except OSError:  # it has ended meanwhile
+        except OSError:  # the process has exited
             continue
 
 

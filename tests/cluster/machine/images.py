@@ -1,4 +1,4 @@
-"""The images that the cluster's nodes get. Docs: docs/cluster-tier.md says where they differ.
+"""Build the container images for the test cluster; see docs/cluster-tier.md.
 
 A tag is the version of the program that is in the image, and that is checked.
 """
@@ -40,7 +40,7 @@ PROXY = "docker.io/library/haproxy:3.2.19-alpine"
 DEBIAN = (
     "coreutils", "dash", "diffutils", "findutils", "grep", "gzip", "mawk", "sed", "tar",
 )  # fmt: skip
-"""Packages whose programs the server images have, as those on Debian's slim image do."""
+"""Packages included in the server images to match Debian's slim image."""
 REDIS_NAMES = ("redis-server", "redis-cli", "redis-check-aof", "redis-check-rdb", "redis-sentinel")
 LIBRARIES = "usr/lib/x86_64-linux-gnu"
 SERVER_USER = 999
@@ -50,33 +50,33 @@ BOARD_PACKAGES = ROOT / "tests/bullmq/node_modules"
 
 @dataclass(frozen=True)
 class Image:
-    """An image: what is put into it, and the files by which a changed one is known."""
+    """An image definition, with the input files that determine its cache key."""
 
     name: str
     config: Config
     fill: Callable[[Layer], None]
     inputs: Sequence[Path]
     base: "Image | None" = None
-    """An image of one layer that this one is put upon."""
+    """An optional single-layer base image."""
 
     @property
     def archive(self) -> Path:
-        """Where its archive is kept, whether it is made or not."""
+        """The path of the cached archive, which may not exist yet."""
         recipe = (Path(archives.__file__), Path(__file__))
         inputs = (*self.inputs, *(self.base.inputs if self.base else ()))
-        # Not by their times: every clone has files of its own.
+        # Hash the contents, because modification times differ between clones.
         found = [part for one in inputs for part in (_inside(one), one.read_bytes())]
         key = key_of([*(one.read_bytes() for one in recipe), *found])
         return CACHE / "images" / f"{re.sub('[/:]', '-', self.name)}-{key}.tar"
 
 
 def _inside(path: Path) -> bytes:
-    """Return a file's path without that of the clone that it may be in."""
+    """Return a path as bytes, relative to the repository if it is inside it."""
     return str(path.relative_to(ROOT) if path.is_relative_to(ROOT) else path).encode()
 
 
 def make(say: Callable[[str], None], binaries: Path | None = None) -> list[Path]:
-    """Make the archives that are not there yet and give all, the first needed first.
+    """Build any missing archives and return all of them in import order.
 
     Args:
         say: Told of each image that is made.
@@ -109,7 +109,7 @@ def _write(image: Image, path: Path) -> None:
 
 
 def _of_the_cluster(binaries: Path) -> list[Image]:
-    """What a node needs itself, the one that it starts pods with first."""
+    """Return the system images, starting with the pause image."""
     busybox, coredns = _found("busybox"), binaries / "coredns"
     pause = Config(["/bin/sleep", "2147483647"], user="65535")
     return [
@@ -167,7 +167,7 @@ def _users(layer: Layer) -> None:
 
 
 def _busybox(layer: Layer) -> None:
-    """A shell and busybox' small programs: where no Debian image is stood in for."""
+    """Add a shell and the BusyBox utilities, for images not based on Debian."""
     busybox = _found("busybox")
     layer.program("usr/bin/busybox", busybox)
     for name in subprocess.check_output([busybox, "--list"], text=True).split():
@@ -175,7 +175,7 @@ def _busybox(layer: Layer) -> None:
 
 
 def _debian(layer: Layer) -> None:
-    """What a server image of Debian has beside the server: dash and the small programs."""
+    """Add dash and the standard utilities of a Debian-based server image."""
     listed = subprocess.check_output(["dpkg-query", "--listfiles", *DEBIAN], text=True)
     for path in sorted(listed.splitlines()):
         inside = archives.merged(path)
@@ -185,7 +185,7 @@ def _debian(layer: Layer) -> None:
 
 
 def _trixie_redis(layer: Layer) -> None:
-    """Redis 8.0 with its own libc at the usual place; the small programs run on that as well."""
+    """Add Redis 8.0 and its libc, which the other utilities also use."""
     root = TRIXIE / "root"
     _is_version(REDIS, TRIXIE / "bin/redis-server")
     for library in sorted((root / LIBRARIES).glob("*.so*")):
@@ -199,7 +199,7 @@ def _trixie_redis(layer: Layer) -> None:
 
 
 def _own_redis(layer: Layer) -> None:
-    """This machine's own Redis: Debian 12's."""
+    """Add the host's Redis from Debian 12."""
     _is_version(OLD_REDIS, _found("redis-server"))
     layer.program("usr/local/bin/redis-cli", _found("redis-cli"))
     for name in REDIS_NAMES:
@@ -209,7 +209,7 @@ def _own_redis(layer: Layer) -> None:
 
 
 def _valkey(layer: Layer, server: Path) -> None:
-    """The embedded Valkey, and for a command line this machine's redis-cli."""
+    """Add the embedded Valkey server and the host's redis-cli."""
     _is_version(VALKEY, server)
     layer.program("usr/local/bin/valkey-cli", _found("redis-cli"))
     layer.program("usr/local/bin/valkey-server", server)
@@ -242,13 +242,13 @@ def _python(layer: Layer) -> None:
 
 
 AUTHORITIES = "etc/ssl/certs/ca-certificates.crt"
-"""Clients of S3 do not begin without it; the Dockerfile's base has it."""
+"""Required by S3 clients, and included in the Dockerfile's base image."""
 
 AS_SHIPPED = Config(
     entrypoint=["sturdis"], user="65532:65532", folder="/work",
     env={"HOME": "/tmp", "PYTHONDONTWRITEBYTECODE": "1"},  # noqa: S108
 )  # fmt: skip
-"""What the Dockerfile says."""
+"""Mirrors the settings in the Dockerfile."""
 
 
 def _sturdis(layer: Layer) -> None:

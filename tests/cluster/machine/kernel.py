@@ -1,23 +1,23 @@
-"""Settings of the one kernel that the kubelets change for themselves, and that are given back."""
+"""Save and restore the kernel settings that the kubelets change."""
 
 from pathlib import Path
 
 from tests.cluster.machine.places import STATE
 
 SETTINGS = ("vm/overcommit_memory", "vm/panic_on_oom", "kernel/panic", "kernel/panic_on_oops")
-"""What a kubelet sets at its start, below /proc/sys; read in its container manager's source."""
+"""The /proc/sys settings that the kubelet's container manager changes at startup."""
 
 KEPT = STATE / "kernel"
 
 
 def keep() -> None:
-    """Note the settings as they are, before a kubelet starts; a note that is there stays."""
+    """Save the current kernel settings, unless they have already been saved."""
     if not KEPT.exists():
         KEPT.write_text("".join(f"{name} {_value(name)}\n" for name in SETTINGS))
 
 
 def give_back() -> None:
-    """Set them as they were noted; a setting that this machine lets nobody change stays."""
+    """Restore the saved kernel settings, skipping any that are read-only."""
     if not KEPT.exists():
         return
     for line in KEPT.read_text().splitlines():

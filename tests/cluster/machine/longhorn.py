@@ -53,11 +53,11 @@ DELETED_OWNERS = {
 }
 """For each policy, the kinds of controllers whose pods it deletes."""
 RESYNC_SECONDS = 30
-"""Of Longhorn's informers. No event tells it that a pod's grace period is over."""
+"""Longhorn's resync interval. No event signals the end of a pod's grace period."""
 
 
 def provide(client: Client, claim: PersistentVolumeClaim) -> None:
-    """Make the volume of a claim that waits for this driver, or grow the one it has."""
+    """Create or expand the volume for a claim that uses this driver."""
     assert claim.metadata is not None
     assert claim.spec is not None
     waits = (claim.metadata.annotations or {}).get(ASKED_OF) == DRIVER
@@ -72,7 +72,7 @@ def _create(client: Client, claim: PersistentVolumeClaim) -> None:
     assert claim.spec is not None
     name = f"pvc-{claim.metadata.uid}"
     storage_class = client.get(StorageClass, str(claim.spec.storageClassName))
-    # A disk that was just formatted has this, and whoever lists /data meets it.
+    # Mimic a freshly formatted disk, where lost+found shows up in /data.
     (VOLUMES / name / "lost+found").mkdir(mode=0o700, parents=True, exist_ok=True)
     owner = ObjectReference(
         apiVersion="v1", kind="PersistentVolumeClaim",
@@ -84,7 +84,7 @@ def _create(client: Client, claim: PersistentVolumeClaim) -> None:
             accessModes=claim.spec.accessModes,
             capacity={"storage": _wanted(claim)},
             claimRef=owner,
-            # Not hostPath: the kubelet gives that to no fsGroup.
+            # Avoid hostPath, because the kubelet does not apply fsGroup to it.
             local=LocalVolumeSource(path=str(VOLUMES / name)),
             nodeAffinity=_every_node(),
             persistentVolumeReclaimPolicy=storage_class.reclaimPolicy,
@@ -95,7 +95,7 @@ def _create(client: Client, claim: PersistentVolumeClaim) -> None:
 
 
 def _grow(client: Client, claim: PersistentVolumeClaim) -> None:
-    """As the external resizer does: the volume first, then what the claim says that it has."""
+    """Resize the volume and then update the claim's status, like the external resizer."""
     assert claim.metadata is not None
     assert claim.spec is not None
     assert claim.status is not None
@@ -174,10 +174,10 @@ def _every_node() -> VolumeNodeAffinity:
 
 
 def watch_claims() -> None:
-    """Serve every claim, for as long as the process lives."""
+    """Watch claims and provision their volumes until the process exits."""
     client = _client()
     while True:
-        # The API server ends a watch when it likes; the next one begins with all there is.
+        # The API server can close a watch at any time. A new watch lists all objects again.
         with contextlib.suppress(httpx2.HTTPError, ApiError):
             for change, claim in client.watch(PersistentVolumeClaim, namespace="*"):
                 if change != "DELETED":
@@ -214,7 +214,7 @@ def _try(act: Callable[[], None]) -> None:
     try:
         act()
     except ApiError as error:
-        # Changed or made meanwhile: the change comes as an event of its own.
+        # A concurrent change triggers its own event.
         sys.stderr.write(f"{error}\n")
 
 

@@ -1,4 +1,4 @@
-"""Prometheus' operator on the running cluster, as a process: it makes configurations, no pods.
+"""Run the Prometheus operator as a local process that only generates configuration.
 
 Prometheus itself is Debian's. The operator also lists the kubelets for Prometheus, in a Service.
 """
@@ -25,7 +25,7 @@ CATCH_ALL = {
 
 
 def start() -> None:
-    """Start it anew, and return when it serves.
+    """Restart the operator and wait until it is ready.
 
     Raises:
         MachineError: It did not.
@@ -46,7 +46,7 @@ def start() -> None:
 
 
 def stop() -> None:
-    """End it; what it made stays on the API server."""
+    """Stop the operator, leaving its Kubernetes objects in place."""
     processes.kill(MEMBER)
 
 

@@ -1,4 +1,4 @@
-"""What the machine must have, and what to install where it has not."""
+"""Check the test cluster's prerequisites, and explain how to install missing ones."""
 
 import os
 import platform
@@ -23,16 +23,16 @@ PACKAGES = {
     "redis-server": "redis-server",
     "sysctl": "procps",
 }
-"""Command to the Debian package that has it."""
+"""Maps each required command to its Debian package."""
 CONTENTS = ("busybox", "curl", "haproxy", "redis-server")
-"""Those of them that go into an image."""
+"""The commands that are copied into images."""
 
 
 NETWORK_PLUGINS = "containernetworking-plugins"
 
 
 def check() -> None:
-    """Say all that a cluster misses here at once.
+    """Check all cluster prerequisites, and report the missing ones together.
 
     Raises:
         MachineError: Something is missing.
@@ -46,7 +46,7 @@ def check() -> None:
 
 
 def check_build() -> None:
-    """Say what a build of the binaries misses.
+    """Check the prerequisites for building the binaries.
 
     Raises:
         MachineError: Something is missing.
@@ -56,7 +56,7 @@ def check_build() -> None:
 
 
 def check_images() -> None:
-    """Say what the images of the tests are made of and is missing here.
+    """Check the prerequisites for building the test images.
 
     Raises:
         MachineError: Something is.
@@ -67,7 +67,7 @@ def check_images() -> None:
 
 
 def check_platform() -> None:
-    """Say that this must be Linux on x86-64.
+    """Require Linux on x86-64.
 
     Raises:
         MachineError: It is not.
@@ -81,7 +81,7 @@ def check_platform() -> None:
 
 
 def check_root() -> None:
-    """Say that root is needed.
+    """Require root privileges.
 
     Raises:
         MachineError: This is another user.

@@ -1,4 +1,4 @@
-"""The nodes: made, crashed, brought back, cut off and joined again."""
+"""Create, crash, restart, disconnect and reconnect nodes."""
 
 import contextlib
 import json
@@ -15,16 +15,16 @@ from tests.cluster.machine.places import BRIDGE, DNS, GATEWAY, NODES, PODS, POOL
 
 RESOLV_CONF = STATE / "resolv.conf"
 IMAGES = STATE / "images"
-"""The archives that nodes have, one a line, the pause image first; who missed some imports all."""
+"""Lists the image archives, pause image first. Out-of-date nodes import all of them."""
 NOTHING_LISTENS = "nameserver 127.0.0.1\n"
 STORE = STATE / "images-of-all"
-"""Where containerd imported them, once for all nodes."""
+"""The containerd image store shared by all nodes."""
 SCRIPT = Path(__file__).with_name("node.sh")
 REMOVAL_SECONDS = 10
 
 
 def prepare(archives: list[Path]) -> None:
-    """Write what all nodes read, and import the images that each new one begins with."""
+    """Write the shared node configuration and import the initial images."""
     RESOLV_CONF.write_text(NOTHING_LISTENS)
     (STATE / "pods-resolv.conf").write_text("")
     _list(archives)
@@ -61,7 +61,7 @@ def load_new(archives: list[Path]) -> None:
 
 
 def start(node: Node, binaries: Path) -> None:
-    """Start a node, new or crashed; whether it is Ready is the API server's to say."""
+    """Start a new or crashed node without waiting for it to become ready."""
     if not node.folder.exists():
         node.folder.mkdir()
         _give_images(node)
@@ -87,18 +87,18 @@ def start(node: Node, binaries: Path) -> None:
 
 
 def is_running(node: Node) -> bool:
-    """Whether any process of the node lives."""
+    """Return whether any of the node's processes is running."""
     return any(True for _pid in processes.members(node.name))
 
 
 def crash(node: Node) -> None:
-    """Power off: the link goes down and all processes die, without a word to the API server."""
+    """Simulate a power failure by disconnecting the node and killing its processes."""
     cut(node)
     processes.kill(node.name)
 
 
 def cut(node: Node) -> None:
-    """Cut the node off: nothing reaches it, and all in it runs on."""
+    """Disconnect the node from the network, leaving its processes running."""
     subprocess.run(["ip", "link", "set", node.link, "down"], capture_output=True, check=False)
 
 
@@ -113,7 +113,7 @@ def has_images(node: Node) -> bool:
 
 
 def remove(node: Node) -> None:
-    """Crash a node, or what an interrupted start left of it, and take all of it away."""
+    """Stop a node and remove its resources, even if it only partially started."""
     crash(node)
     for command in (("ip", "link", "del", node.link), ("ip", "netns", "del", node.namespace)):
         subprocess.run(command, capture_output=True, check=False)
@@ -137,7 +137,7 @@ def _remove_cgroups(node: Node) -> None:
 
 
 def _give_images(node: Node) -> None:
-    """Let a new node share the files of all images, which nothing ever writes to."""
+    """Hard-link the read-only image files into a new node."""
     ours, theirs = STORE / "containerd", node.folder / "containerd"
     processes.run("cp", "--archive", "--link", ours, theirs)
     for database in ours.glob("*/*.db"):
@@ -216,7 +216,7 @@ state = "{state}"
 
 
 def _snapshotter() -> str:
-    """Overlays, or copies where the state folder is itself on an overlay (in a container)."""
+    """Return `overlayfs`, or `native` if the state directory does not support overlays."""
     with tempfile.TemporaryDirectory(dir=STATE) as folder:
         for name in ("lower", "upper", "work", "all"):
             Path(folder, name).mkdir()

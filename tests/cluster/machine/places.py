@@ -1,4 +1,4 @@
-"""Where the machine's parts are on disk, the addresses it takes, and its errors."""
+"""Paths, network addresses and errors of the test cluster."""
 
 import hashlib
 import os
@@ -9,31 +9,31 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 MODULES = ROOT / "tests/cluster/modules"
 SPEC = ROOT / "tests/cluster/sturdis.yaml"
-"""What `make cluster-env` lets the verbs of a shell read where no spec is named."""
+"""The default config file exported by `make cluster-env`."""
 
 HOOKS = ROOT / "tests/cluster/hooks.yaml"
-"""What drills may do to the nodes."""
+"""The hooks that drills use to inject node faults."""
 
 HOME_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "sturdis"
 CACHE = HOME_CACHE / "cluster"
-"""What takes long to make and is kept: `bin/KEY`, `images/KEY.tar`, `crds/KEY`."""
+"""Cached build artifacts: `bin/KEY`, `images/KEY.tar` and `crds/KEY`."""
 TRIXIE = HOME_CACHE / "trixie"
 """Where scripts/trixie-packages unpacks; read before the tests get a home of their own."""
 
 STATE = Path("/var/lib/sturdis-cluster")
-"""All that a running cluster writes. Short: a socket's path has 107 characters at most."""
+"""The cluster's state directory. Kept short, as socket paths allow only 107 characters."""
 LOGS = STATE / "log"
 VOLUMES = STATE / "volumes"
 KUBECONFIG = STATE / "kubeconfig"
-"""For people and tests: contexts `test` and `limited`, the file's owner alone may read it."""
+"""The kubeconfig with the `test` and `limited` contexts, readable only by its owner."""
 AGENTS_KUBECONFIG = STATE / "pki/agents.kubeconfig"
-"""For the cluster's own parts, so that `kubectl config use-context` does not reach them."""
+"""A separate kubeconfig, so that `kubectl config use-context` cannot affect components."""
 UP = STATE / "up"
-"""There once everything serves: holds the key of the binaries that run."""
+"""Created once the cluster is ready. Contains the path of the running binaries."""
 COMMANDS = STATE / "path"
 """Put on PATH by `make cluster-env`: kubectl and sturdis alone."""
 KUBECTL = COMMANDS / "kubectl"
-"""Found by a hook of drills, too, whose home is not that of who started the cluster."""
+"""A fixed path, because drill hooks run with a different home directory."""
 
 BRIDGE = "sturdis0"
 GATEWAY = "10.201.0.1"
@@ -44,16 +44,16 @@ KUBERNETES_SERVICE = "10.203.0.1"
 DNS = "10.203.0.10"
 
 POOL = "cluster.test/pool"
-"""Label of nodes: tests crash those of one pool while other tests run on those of the other."""
+"""The label that separates stable nodes from the nodes that tests may crash."""
 STEADY, CRASHED = "steady", "crashed"
 
 CONTEXT = "test"
 LIMITED = "limited"
-"""A user, and a context, that may do nothing but what a test grants."""
+"""A user and context with no permissions except those granted by a test."""
 
 
 class MachineError(Exception):
-    """What could not be done, why, and what to type."""
+    """A test cluster error with a cause and a suggested fix."""
 
     def __init__(self, what: str, *, why: str, do: str) -> None:
         super().__init__(f"error: {what}\nwhy:   {why}\ndo:    {do}")
@@ -76,7 +76,7 @@ class Node:
 
     @property
     def link(self) -> str:
-        """The end on the bridge; names of links have 15 characters at most."""
+        """The bridge-side interface name, which is limited to 15 characters."""
         return f"sturdis-{self.number}"
 
     @property
@@ -100,7 +100,7 @@ NODES = tuple(Node(number) for number in (1, 2, 3, 4))
 
 
 def node_named(name: str) -> Node:
-    """Give the node of that name.
+    """Return the node with the given name.
 
     Raises:
         MachineError: There is none.
@@ -113,7 +113,7 @@ def node_named(name: str) -> Node:
 
 
 def key_of(parts: Iterable[bytes]) -> str:
-    """Give the name in the cache of what was made from `parts`."""
+    """Return a cache key derived from `parts`."""
     made_from = hashlib.sha256()
     for part in parts:
         made_from.update(hashlib.sha256(part).digest())

@@ -1,8 +1,8 @@
-"""Starting the cluster's processes, finding them again without a note, and ending them.
+"""Start, find and stop the cluster's processes without PID files.
 
-Every process carries a mark in its environment, which its children inherit; what runs in a pod has
-an environment of its own and is found by its cgroup. So a killed `make cluster` leaves nothing that
-the next one does not find, and a `tail -f` on a log is nobody's member.
+Processes are identified by an inherited environment variable, or by their cgroup if they run in a
+pod. This finds the leftovers of a killed `make cluster` without matching unrelated processes, such
+as `tail -f` on a log.
 """
 
 import os
@@ -19,15 +19,14 @@ CONTROL = "control"
 POLL_SECONDS = 0.1
 LONGEST_POLL_SECONDS = 1.0
 DAEMON = ("env", "--chdir=/", "nice", "--adjustment=-5")
-"""Without a folder of the caller's, and before most of what the machine does: a kubelet that
-waits for the CPU loses its node."""
+"""Run daemons from / at high priority, since a CPU-starved kubelet makes its node fail."""
 THRIFTY_GO = {"GOMAXPROCS": "1", "GOGC": "400"}
-"""Dozens of Go programs share the processors: none need wake threads, or collect garbage often."""
+"""Limit threads and garbage collection, because dozens of Go programs share the CPUs."""
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
 def run(*command: str | Path, given: str | None = None, cwd: Path | None = None) -> str:
-    """Run a command to its end and give what it printed.
+    """Run a command and return its output.
 
     Raises:
         MachineError: It failed; its last lines are told.
@@ -50,7 +49,7 @@ def spawn(
     name: str, member: str, *command: str | Path, env: Mapping[str, str] | None = None
 ) -> int:
     """Start a process that outlives this one, marked as `member`'s; it logs to `LOGS/name.log`."""
-    # Nothing of the caller's: a proxy or a KUBECONFIG of theirs would lead elsewhere.
+    # Use a clean environment, so that the caller's proxy or KUBECONFIG does not apply.
     environment = {"PATH": SYSTEM_PATH, "HOME": str(STATE), MARK: member}
     environment |= {**THRIFTY_GO, **(env or {})}
     appended = os.O_WRONLY | os.O_CREAT | os.O_APPEND
@@ -65,7 +64,7 @@ def spawn(
 
 
 def members(member: str | None = None) -> Iterator[int]:
-    """Give the processes of one member, or of all: agents, shims and what runs in pods."""
+    """Yield the processes of one member, or of all: agents, shims and what runs in pods."""
     mark = f"{MARK}={member or ''}".encode()
     cgroup = f"/sturdis-{member}/" if member else "/sturdis-node"
     for process in Path("/proc").glob("[0-9]*"):
@@ -75,11 +74,11 @@ def members(member: str | None = None) -> Iterator[int]:
             if is_marked or cgroup in (process / "cgroup").read_text():
                 yield int(process.name)
         except OSError:
-            continue  # it ended meanwhile
+            continue  # the process has exited
 
 
 def kill(member: str | None = None) -> None:
-    """End the processes of one member, or of all, as a power cut does; return when all are gone."""
+    """Kill the processes of one member, or of all members, and wait for them to exit."""
     while pids := list(members(member)):
         for pid in pids:
             try:
@@ -105,4 +104,4 @@ def wait(what: str, holds: Callable[[], bool], *, seconds: float = 300.0) -> Non
                 do="make cluster-down && make cluster",
             )
         time.sleep(pause)
-        pause = min(2 * pause, LONGEST_POLL_SECONDS)  # most questions start a kubectl
+        pause = min(2 * pause, LONGEST_POLL_SECONDS)  # most checks spawn kubectl

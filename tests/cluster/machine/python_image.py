@@ -1,6 +1,6 @@
-"""The image with Python: this interpreter, its library, and what Sturdis and BullMQ import.
+"""Build an image with this Python interpreter and the dependencies of Sturdis.
 
-What changes with the source is put upon it, or copied into a pod: it takes long to make.
+The image is slow to build, so source files go into a separate layer or are copied into pods.
 """
 
 import importlib.metadata
@@ -29,24 +29,24 @@ SOURCE = ROOT / "src/sturdis"
 
 
 def inputs() -> list[Path]:
-    """Give the files by which a changed image is known."""
+    """Return the files that determine the image's cache key."""
     return [Path(__file__), Path(sys.executable).resolve(), *map(_record, _packages())]
 
 
 def fill(layer: Layer) -> None:
-    """Put in the interpreter as /usr/local/bin/python3, where it finds its library by itself."""
+    """Add the interpreter as /usr/local/bin/python3, along with its libraries."""
     layer.program("usr/local/bin/python3", Path(sys.executable).resolve())
     _add(layer, (*_of_the_library(), *_of_the_packages()))
 
 
 def source() -> list[Path]:
-    """Give the files of Sturdis itself."""
+    """Return the files of Sturdis itself."""
     found = sorted(SOURCE.rglob("*"))
     return [path for path in found if path.is_file() and "__pycache__" not in path.parts]
 
 
 def add_sturdis(layer: Layer) -> None:
-    """Put in Sturdis, where that interpreter finds it."""
+    """Add Sturdis to the image's site-packages."""
     _add(layer, ((f"{SITE}/sturdis/{path.relative_to(SOURCE)}", path) for path in source()))
 
 
@@ -62,7 +62,7 @@ def _add(layer: Layer, files: Iterable[tuple[str, Path]]) -> None:
 
 
 def _add_compiled(layer: Layer, inside: str, path: Path, folder: Path) -> None:
-    """Add what an import would compile anew in each pod, for seconds."""
+    """Add precompiled bytecode, which saves seconds in each pod."""
     mode = py_compile.PycInvalidationMode.UNCHECKED_HASH  # files in an image have no times
     compiled = py_compile.compile(
         str(path), str(folder / "compiled"), f"/{inside}", invalidation_mode=mode, quiet=2
@@ -80,7 +80,7 @@ def _of_the_library() -> Iterator[tuple[str, Path]]:
 
 
 def _packages() -> Iterator[str]:
-    """Give the names of what the Dockerfile installs; some are for other platforms only."""
+    """Yield the runtime requirements that are installed on this platform."""
     for name in re.findall(r"^([\w.-]+)==", LOCKED.read_text(), re.MULTILINE):
         if any(importlib.metadata.distributions(name=name)):
             yield name
@@ -94,7 +94,7 @@ def _of_the_packages() -> Iterator[tuple[str, Path]]:
 
 
 def _record(name: str) -> Path:
-    """Give the list of a package's files, which changes with its version."""
+    """Return the list of a package's files, which changes with its version."""
     files = importlib.metadata.files(name) or []
     (record,) = (file for file in files if file.name == "RECORD")
     return Path(str(record.locate()))

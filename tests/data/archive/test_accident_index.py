@@ -1,4 +1,4 @@
-"""The index of accidents says what the stream says, and the archiver seldom lists its store."""
+"""The bulk deletion index matches the stream, and the store is rarely listed."""
 
 import json
 import random
@@ -62,7 +62,7 @@ def places(events):
 
 
 def parsed(store, *bases):
-    """Return the accidents that parsing every command finds."""
+    """Return the bulk deletions found by parsing every command."""
     (chain,) = segments.chains(store)
     found = segments.read_segments(store, chain, chain.segments)
     return places(deletions.events((unit for one in found for unit in units(one)), Detector(bases)))

@@ -1,4 +1,4 @@
-"""The table of accidents in docs/decisions/archive.md, against each kind of backup.
+"""Check the data loss table in docs/decisions/archive.md against both backup modes.
 
 A job is lost if it was added, has not ended, and is not on the server.
 """

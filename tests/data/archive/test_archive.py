@@ -1,4 +1,4 @@
-"""`sturdis archive`: a server is followed, and every moment of it comes back."""
+"""`sturdis archive` replicates a server and can restore any point in time."""
 
 import os
 import random
@@ -70,7 +70,7 @@ def wait_until_linked(replica) -> None:
 
 
 def write(server, number: int) -> None:
-    """Write in three databases, in transactions and by scripts, and of any bytes."""
+    """Write binary data to one of three databases, directly and from a script."""
     with Link(Address(LOOPBACK, server.port, db=number % 3)) as link:
         link.call("EVAL", TWO_WRITES, 1, f"key:{number % 7}", bytes(range(256)) * (number % 5))
         link.call("RPUSH", b"\r\n*1\r\n$4\r\nPING\r\n\xff", number)
@@ -518,7 +518,7 @@ def test_clock_set_back_keeps_restore_points_in_order(store, tmp_path):
 
 @pytest.mark.slow
 def test_stores_a_command_larger_than_the_buffer(store, tmp_path):
-    """Even behind a PING of the server, which nothing is stored for."""
+    """The command is stored even after a server PING, which triggers no upload."""
     live = start_server(tmp_path / "live", *SETTINGS, "--repl-ping-replica-period", "1")
     with live as server, archiving(server, store) as archiver:
         archiver.next(Followed)

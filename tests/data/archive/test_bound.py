@@ -1,4 +1,4 @@
-"""`archive run --max-loss`: a server refuses what its archive could not store in time."""
+"""`archive run --max-loss` makes the server reject writes when the backup lags."""
 
 import json
 import shlex
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.tier("embedded")
 
 
 def accepts(server, key):
-    """Return whether the server accepts a write; it may only refuse it for want of its archive."""
+    """Return whether a write succeeds. The only allowed error is NOREPLICAS."""
     reply = server.call("SET", key, "1")
     assert reply == b"OK" or (isinstance(reply, ErrorReply) and reply.text.startswith("NOREPLICAS"))
     return reply == b"OK"

@@ -1,4 +1,4 @@
-"""Damage that was found keeps every check red until the archiver has replaced the chain."""
+"""Once damage is detected, all checks fail until the backup chain is replaced."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""The pure decisions of the backup, on generated input."""
+"""Randomized tests of the backup's pure decision logic."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""What doctor says about either kind of backup, about that of a deployment, and without one."""
+"""How `doctor` reports both backup modes, deployed backups and missing backups."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The wrapper that encrypts a store, and the keys that it is given."""
+"""The encrypting store wrapper and key loading."""
 
 import json
 import os

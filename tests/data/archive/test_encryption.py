@@ -1,4 +1,4 @@
-"""Encrypted archives and exports of real servers, through the commands."""
+"""CLI tests of encrypted backups of real servers, in both backup modes."""
 
 import json
 import os

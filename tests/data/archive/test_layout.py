@@ -1,4 +1,4 @@
-"""Names of an archive's objects, and what follows from them."""
+"""Naming and parsing of backup objects."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""When jobs count as lost, and when as back."""
+"""The rules for counting jobs as lost or restored."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""Lost jobs raise the alarm, and outlive the retention, until they are back or given up."""
+"""Lost jobs raise an alert and are not pruned until restored or acknowledged."""
 
 import json
 import re
@@ -213,7 +213,7 @@ def test_deleting_one_queue_is_a_loss(site):
 @only_stream
 @pytest.mark.parametrize(("added", "left"), [(100, [({"mails": 50}, False)]), (0, [])])
 def test_loss_auto_accepted_by_an_earlier_release_still_counts(site, added, left):
-    """It wrote the same object for the user, and when any keys had made up for the lost ones."""
+    """Older versions wrote the same marker for manual and automatic acknowledgments."""
     site.plant("mails", 50)
     with site.backed_up():
         pass

@@ -1,4 +1,4 @@
-"""An archiver proves its archive, adds snapshots, and prunes only with a retention."""
+"""Backup maintenance: restore tests, new snapshots and retention-based pruning."""
 
 import urllib.request
 

@@ -1,4 +1,4 @@
-"""A bucket on a real S3 server, behind a link that is slow, drops connections or goes silent."""
+"""S3 backups over a connection that is slow, drops or stalls."""
 
 import os
 

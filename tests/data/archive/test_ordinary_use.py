@@ -1,4 +1,4 @@
-"""Ordinary use raises no alarm, and `restore` still offers all that went without completing."""
+"""Normal use raises no alert, but `restore` still offers deleted unfinished jobs."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""The archiver on a platform: deployments, the heartbeat, its costs, and the manual's example."""
+"""Backups on a hosting platform: redeploys, heartbeats, costs and the Compose example."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""Providers that differ from Amazon, and the ways to credentials.
+"""Quirks of storage providers other than Amazon S3, and credential lookup.
 
 The bucket and STS are a stand-in on loopback, which checks no signature. It is the metadata
 endpoint too, so that no client can ask a cloud's.

@@ -1,4 +1,4 @@
-"""`archive prune` and `archive snapshot` never cost the last good copy."""
+"""`archive prune` and `archive snapshot` never destroy the last good copy."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What of an archive may go: never what a kept moment needs."""
+"""Pruning never removes an object that a retained restore point needs."""
 
 import pytest
 from hypothesis import given
@@ -41,7 +41,7 @@ def end_of(chain):
 
 
 def found(names, moment):
-    """Return what makes up a moment; None: it is not there."""
+    """Return the objects needed to restore `moment`, or None if it cannot be restored."""
     try:
         chains = layout.chains((name, 0) for name in names)
         chosen = plan.select(chains, AtTime(moment), end_of, lambda *_place: ())

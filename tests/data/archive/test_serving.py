@@ -1,4 +1,4 @@
-"""A lost volume: the scripts of a pod get back what the archive has, in the server's image."""
+"""A pod's scripts restore a lost volume from the backup, in the server's image."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""What every store of archives does: a folder, a bucket on a real S3 server, and one in Azurite."""
+"""Behavior shared by all backup stores: a directory, an S3 bucket and Azurite."""
 
 import contextlib
 import json

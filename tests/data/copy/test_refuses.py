@@ -1,4 +1,4 @@
-"""What `sturdis copy` refuses: one clear error, nothing written, the server as it was."""
+"""`sturdis copy` rejects bad input with one clear error and changes nothing."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Data that the other server cannot hold is found before a move, or its way back, begins."""
+"""Incompatible data is detected before a migration or rollback starts."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""Moves of a server under BullMQ load, with every job accounted for."""
+"""Server migrations under BullMQ load, with every job accounted for."""
 
 import json
 import re

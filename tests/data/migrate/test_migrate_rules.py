@@ -1,4 +1,4 @@
-"""A move, interrupted at every step: the next run completes it, takes it back, or says why not."""
+"""An interrupted migration is resumed, rolled back or explained by the next run."""
 
 import itertools
 

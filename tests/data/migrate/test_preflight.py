@@ -1,4 +1,4 @@
-"""What is refused before a move, and who counts as a client."""
+"""Preflight checks for a migration, and client detection."""
 
 import pytest
 from msgspec.structs import replace

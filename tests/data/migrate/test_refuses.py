@@ -1,4 +1,4 @@
-"""Moves that would fail or cost jobs are refused before anything is changed, or undone."""
+"""Migrations that would fail or lose jobs are rejected up front or rolled back."""
 
 import contextlib
 import functools

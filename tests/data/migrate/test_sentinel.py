@@ -1,4 +1,4 @@
-"""Moves into a Sentinel deployment of `up`."""
+"""Migration into a local Sentinel deployment."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""The Service of clients in a cluster is led to another server, and back to exactly what it was."""
+"""The client Service is routed to another server and then restored exactly."""
 
 import copy
 import json

@@ -1,1 +1,1 @@
-"""`repair` judged: damaged folders of real servers, and what it keeps of them beside `--fix`."""
+"""Compare `repair` with `redis-check-aof --fix` on damaged data directories."""

@@ -1,4 +1,4 @@
-"""One case by itself: `python -m tests.data.repair.case SEED:KIND:N [--server NAME]`.
+"""Run a single case: `python -m tests.data.repair.case SEED:KIND:N [--server NAME]`.
 
 Prints what --fix and repair keep and which rule is broken, and leaves the folder: damaged, fixed
 and repaired.
@@ -16,7 +16,7 @@ from tests.data.repair.running import mend, sources
 
 
 def main() -> int:
-    """Judge the case; 1: a rule is broken."""
+    """Evaluate the case, and return 1 if it violates a rule."""
     parser = argparse.ArgumentParser(prog="python -m tests.data.repair.case")
     parser.add_argument("case", metavar="SEED:KIND:N")
     rows = {str(row): row for row in matrix.ROWS}

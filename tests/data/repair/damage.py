@@ -1,4 +1,4 @@
-"""What is done to a folder that was whole: every kind of damage, drawn from a seed alone."""
+"""Damage an intact data directory in reproducible, seeded ways."""
 
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,9 +15,9 @@ PAGE = 4096
 
 @dataclass(frozen=True)
 class Mark:
-    """Where a file was damaged, in offsets of the file that was whole.
+    """A damaged byte range, as offsets into the original file.
 
-    From `start` to before `end` bytes are gone or wrong; where they are one, bytes came in there.
+    The end is exclusive. An empty range marks an insertion.
     """
 
     file: str
@@ -27,20 +27,20 @@ class Mark:
 
 @dataclass(frozen=True)
 class Damaged:
-    """The files after the damage, and what was done to which."""
+    """The damaged files and the locations of the damage."""
 
     files: Mapping[str, bytes]
     marks: tuple[Mark, ...]
     truth: Held
-    """What a server would hold if nothing were damaged that is there."""
+    """The contents that a server would load if these files were intact."""
 
 
 Blow = Callable[[random.Random, bytes, int], tuple[bytes, int, int]]
-"""Damages a file's bytes near an offset; gives them, and from where to where they are wrong."""
+"""Damages the data near an offset, and returns the new data and the damaged range."""
 
 
 def _size(dice: random.Random) -> int:
-    """Draw a region's size: small ones as often as large ones."""
+    """Pick a region size from a log-uniform distribution."""
     return min(PAGE, int(2 ** dice.uniform(0, 12.01)))
 
 
@@ -105,7 +105,7 @@ def _skipped(dice: random.Random, whole: bytes, at: int) -> tuple[bytes, int, in
 
 
 def _some_units(dice: random.Random, whole: bytes, at: int) -> Unit:
-    """Give a run of one to eight whole units about an offset."""
+    """Return a range of one to eight complete units near an offset."""
     all_ = list(units(whole))
     first = next(number for number, one in enumerate(all_) if one.end > at)
     last = min(len(all_) - 1, first + dice.randrange(8))
@@ -123,10 +123,10 @@ INSIDE: Mapping[str, Blow] = {
     "swapped": _swapped,
     "garbage": _garbage,
 }
-"""Damage in the middle of any increment; `repeated` and `skipped` meet whole units exactly."""
+"""Damage inside an incremental AOF. `repeated` and `skipped` align with unit boundaries."""
 
 TOGETHER = ("bit", "byte", "nuls", "duplicated", "missing", "garbage")
-"""Those of them that need not know where units or blocks lie, so that two can meet in one file."""
+"""Damage kinds that ignore unit and block boundaries, and can be combined in one file."""
 
 TAIL: Mapping[str, Blow] = {"cut": _cut, "nul-tail": _nul_tail}
 """Damage that reaches to the end of the last increment."""
@@ -136,13 +136,13 @@ BASE: Mapping[str, Blow] = {
 }  # fmt: skip
 
 COPIES = ("copied-before", "copied-after", "copied-between", "left-over")
-"""Folders that hold files of two moments, before and after a rewrite."""
+"""Damage kinds that mix files from before and after a rewrite."""
 
 SPECIAL = {"bull-3": "bull-3", "others": "others", "two-databases": "twins", "redis-6": "redis-6"}
-"""Kinds that are any damage of one file, or any copy, of a folder of this shape."""
+"""Kinds that apply random damage or a bad copy to a specific directory shape."""
 
 COPIED = 1 / 4
-"""The share of them that are copies."""
+"""The fraction of special cases that use an inconsistent copy."""
 
 MANIFESTS = ("manifest-lost", "manifest-empty", "manifest-byte", "manifest-line")
 
@@ -154,7 +154,7 @@ WITH_EARLIER = ("rdb-3", "node-2")
 
 
 def shapes(kind: str) -> Sequence[str]:
-    """Name the shapes of folder that a kind of damage is for."""
+    """Return the directory shapes that a damage kind applies to."""
     if kind in SPECIAL:
         return (SPECIAL[kind],)
     if kind == "earlier-cut":
@@ -217,7 +217,7 @@ def _copied(source: Source, kind: str, dice: random.Random) -> Damaged:
 
 
 def _strokes(source: Source, kind: str, dice: random.Random) -> Iterator[tuple[str, int, Blow]]:
-    """Give file, offset and blow; of two in one file the later is to be dealt first."""
+    """Yield (file, offset, mutation) tuples, to be applied from the highest offset down."""
     if kind in INSIDE:
         file = dice.choice(source.increments)
         yield file, _inside(dice, source.files[file]), INSIDE[kind]

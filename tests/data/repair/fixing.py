@@ -1,4 +1,4 @@
-"""`redis-check-aof --fix`, driven as a person would: on each file that is damaged, saying yes.
+"""Run `redis-check-aof --fix` on damaged files, confirming its prompts.
 
 Redis ships the program; Valkey's server is its own checker when it is called by that name.
 """
@@ -12,7 +12,7 @@ CHECKERS = {"redis": "redis-check-aof", "valkey": "valkey-check-aof"}
 
 
 def fix(server: str, path: Path) -> None:
-    """Let the checker of the server's release fix one file. It may refuse, or destroy."""
+    """Run the server's AOF checker on a file. It may fail or discard data."""
     name = CHECKERS[binaries.inspect(server).product]
     beside = Path(server).with_name(name)
     program = str(beside) if beside.exists() else server

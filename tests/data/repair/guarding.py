@@ -1,4 +1,4 @@
-"""The rule that every repair test holds: `up` starts on what a repair leaves, and cuts nothing."""
+"""Check that a repaired directory passes the startup AOF check without truncation."""
 
 import functools
 import os
@@ -16,9 +16,9 @@ _inspect = functools.cache(binaries.inspect)
 
 
 def objection(data: Path, server: str) -> str:
-    """Return why the guard of `up` would refuse or cut a folder; empty: it would not.
+    """Return why the startup AOF check would reject or truncate the data, or an empty string.
 
-    The guard gets a copy, which it reads as thoroughly as any folder that is new to it.
+    The check runs on a copy, so it always does a full scan.
     """
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as copy:
         if (data / FOLDER).exists():

@@ -1,8 +1,7 @@
-"""One case: a folder damaged, what `--fix` keeps of it, what `repair` keeps, and which rule breaks.
+"""Damage a directory, and compare the jobs that `--fix` and `repair` recover.
 
-Kept is an acknowledged job of the folder as it was: its hash is there once, with the data that it
-had, and its id stands in exactly one place.
-docs/decisions/repair.md#corpus says why not more and not less.
+A job counts as recovered if its hash exists once with the original data, and its ID is in exactly
+one state. See docs/decisions/repair.md#corpus for the rationale.
 """
 
 import dataclasses
@@ -21,7 +20,7 @@ from tests.data.repair.source import Source
 from tests.data.repair.units import units
 
 UNSEEN = ("no more", "strays")
-"""What is not to be had where whole units are missing, and with them the database of the next."""
+"""Violations that are unavoidable when the missing units include a SELECT."""
 
 Mend = Callable[[Path, str], object]
 """Repairs a data folder for the server at a path."""
@@ -29,7 +28,7 @@ Mend = Callable[[Path, str], object]
 
 @dataclass(frozen=True)
 class Case:
-    """A damage by its kind and number, drawn from a seed."""
+    """A damage scenario identified by its seed, kind and number."""
 
     seed: int
     kind: str
@@ -40,7 +39,7 @@ class Case:
 
     @property
     def shape(self) -> str:
-        """The shape of the folder that it is done to."""
+        """The shape of the directory to damage."""
         fitting = damage.shapes(self.kind)
         return fitting[self.number % len(fitting)]
 
@@ -51,14 +50,14 @@ class Case:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one case came to. Jobs are UUIDs."""
+    """The result of one case, with jobs identified by UUID."""
 
     case: Case
     acknowledged: int
     by_fix: frozenset[str]
     by_repair: frozenset[str]
     following: frozenset[str]
-    """Jobs of which every unit stands behind the damage, in the file as it was."""
+    """Jobs that were written entirely after the damaged range."""
     harm: Mapping[str, int] = dataclasses.field(default_factory=dict)
     """Jobs that are missing, changed or would run again: after a bare start, `--fix` and `repair`.
     """
@@ -66,16 +65,16 @@ class Outcome:
     """The code of the error that `repair` ended with."""
     broken: tuple[str, ...] = ()
     limits: tuple[str, ...] = ()
-    """Rules that are broken where no byte shows it: docs/decisions/repair.md#corpus."""
+    """Violations caused by undetectable damage; see docs/decisions/repair.md#corpus."""
 
     @property
     def more_is_due(self) -> bool:
-        """Whether `--fix` threw away jobs that stand whole behind the damage."""
+        """Whether `--fix` discarded intact jobs after the damaged range."""
         return not self.following <= self.by_fix
 
 
 def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
-    """Damage, fix and repair below `folder`, which is left with what came of it."""
+    """Run `--fix` and `repair` on damaged copies, leaving the results in `folder`."""
     damaged = case.damaged(source)
     data = {name: folder / name for name in ("bare", "fixed", "repaired")}
     for path in data.values():
@@ -110,12 +109,12 @@ def judge(case: Case, source: Source, folder: Path, mend: Mend) -> Outcome:
 
 
 def _lacks_a_database(source: Source, damaged: Damaged) -> bool:
-    """Tell whether a SELECT is among what is missing: what follows is for another database."""
+    """Return whether the damage removed a SELECT command."""
     return any(b"SELECT" in source.files[one.file][one.start : one.end] for one in damaged.marks)
 
 
 def kept(truth: Held, held: Held | None) -> Iterator[str]:
-    """Give the acknowledged jobs that are there as they should be; None: nothing was loaded."""
+    """Yield the UUIDs of the acknowledged jobs that were loaded intact."""
     if held is None:
         return
     found = held.by_uuid
@@ -164,13 +163,13 @@ def _fixed(source: Source, damaged: Damaged, data: Path) -> Held | None:
 
 
 def _held(source: Source, data: Path) -> Held | None:
-    """Return what a server holds that starts on a folder; None: it refuses."""
+    """Return the contents loaded from a directory, or None if the server fails to start."""
     with serving.serving(source.server, data) as life:
         return None if isinstance(life, Refused) else life.held(source.view)
 
 
 def _lived(source: Source, data: Path) -> tuple[Held | None, list[str]]:
-    """Load what was repaired, add to it, and load it again; give what was held at first."""
+    """Load repaired data, add jobs and restart. Return the initial contents and violations."""
     with serving.serving(source.server, data) as life:
         if isinstance(life, Refused):
             return None, [f"does not load: {life}"]
@@ -214,7 +213,7 @@ def _old_ids(held: Held, added: Mapping[str, str]) -> Iterator[str]:
 
 
 def _following(source: Source, damaged: Damaged) -> Iterator[str]:
-    """Find the jobs whose first unit, and so every one, stands behind all damage."""
+    """Yield the jobs that were written entirely after the last damaged range."""
     last: dict[str, int] = {}
     slack = PAGE if len(damaged.marks) > 1 else 0  # two may have moved each other
     for mark in damaged.marks:

@@ -1,4 +1,4 @@
-"""What BullMQ's scripts leave in an increment, for a queue `bull:mails`."""
+"""Build the AOF entries that BullMQ's scripts write for the queue `bull:mails`."""
 
 from tests.support.append_only import EXEC, MULTI, command
 
@@ -13,7 +13,7 @@ def unit(*commands: bytes) -> bytes:
 
 
 def add(number: int, data: bytes = b"{}") -> bytes:
-    """Add job `number`, which waits."""
+    """Return the transaction that adds a waiting job."""
     name = b"%d" % number
     return unit(
         command(b"INCR", BASE + b":id"),
@@ -24,7 +24,7 @@ def add(number: int, data: bytes = b"{}") -> bytes:
 
 
 def fetch(number: int) -> bytes:
-    """Let a worker take what stands last in `wait`, which was job `number`."""
+    """Return the transaction that moves a job from `wait` to `active`."""
     key = BASE + b":%d" % number
     return unit(
         command(b"RPOPLPUSH", BASE + b":wait", BASE + b":active"),
@@ -36,7 +36,7 @@ def fetch(number: int) -> bytes:
 
 
 def complete(number: int) -> bytes:
-    """Let the worker finish it."""
+    """Return the transaction that completes a job."""
     name = b"%d" % number
     return unit(
         command(b"DEL", BASE + b":" + name + b":lock"),

@@ -1,4 +1,4 @@
-"""The Python BullMQ obeys orders, one after the other."""
+"""Execute a sequence of queue operations with the Python BullMQ client."""
 
 import asyncio
 import itertools
@@ -25,7 +25,7 @@ DATABASES = (0, 2)
 
 
 def obey(socket: str, *orders: Iterable[Order]) -> None:
-    """Do all orders on the server at a Unix socket: one row in each of `DATABASES`, in turn."""
+    """Run one sequence of operations per database, interleaved, over a Unix socket."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # BullMQ warns of the server's policy
         asyncio.run(_obey(socket, *orders))
@@ -44,7 +44,7 @@ async def _obey(socket: str, *orders: Iterable[Order]) -> None:
 
 
 def connect(socket: str, db: int = 0) -> "Redis":
-    """Make a client as BullMQ wants it."""
+    """Create a Redis client configured for BullMQ."""
     return Redis(
         unix_socket_path=socket, db=db, decode_responses=True,
         socket_timeout=None, socket_connect_timeout=None,
@@ -105,4 +105,4 @@ class _Clients:
 
 
 async def _never(_job: Any, _token: str) -> None:
-    """Jobs are taken by orders alone."""
+    """Do nothing, since jobs are only fetched manually."""

@@ -1,4 +1,4 @@
-"""What BullMQ is told to do before a folder is damaged: the same for a seed, but for the times.
+"""Generate the seeded BullMQ operations that populate a directory before it is damaged.
 
 An order is a row that JSON can carry, so that the Python and the Node BullMQ obey the same ones.
 Jobs are known by the UUID in their data, never by BullMQ's id.
@@ -20,14 +20,14 @@ KINDS: Sequence[Kind] = ("plain", "plain", "plain", "delayed", "prioritised", "n
 QUEUES = ("mails", "thumbs", "reports")
 
 ADDS = 45
-"""Adds of one phase: with what is done to them about 60 KB of commands."""
+"""Produces about 60 KB of commands per phase, including job processing."""
 
 HOUR = 3_600_000
 """Milliseconds; a delayed job stays delayed while the tests run."""
 
 
 def phase(seed: int, number: int) -> Iterator[Order]:
-    """Give the orders of one phase, after which the server rewrites its file, or is done."""
+    """Yield the operations for one phase between AOF rewrites."""
     dice = random.Random(f"{seed}:{number}")  # noqa: S311  nothing secret
     taken: list[str] = []
     for _ in range(ADDS):
@@ -60,7 +60,7 @@ def _uuid(dice: random.Random) -> str:
 
 
 def _text(dice: random.Random) -> str:
-    """Give a payload; some are long, and some look like the file's own syntax."""
+    """Return a payload; some are long, and some look like the file's own syntax."""
     if dice.random() < 0.05:
         return "*1\r\n$5\r\nMULTI\r\n*1\r\n$4\r\nEXEC\r\n"
     return dice.randbytes(dice.choice((4, 20, 60, 700))).hex()

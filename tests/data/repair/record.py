@@ -1,4 +1,4 @@
-"""`make repair-record`: cases of every kind on the servers of the matrix, and what they came to.
+"""`make repair-record`: record repair results for each damage kind and server version.
 
 Each server and kind is a line of JSON, added to `LINES`; the tables between the markers in the
 drill record are drawn from all of them. A line that is there is not made again without `--fresh`,
@@ -23,11 +23,11 @@ from tests.matrix import Row
 
 LINES = tiers.ROOT / "docs" / "repair-record.jsonl"
 CASES = 6
-"""Of each kind on each server."""
+"""The default number of cases per damage kind and server."""
 
 
 def main() -> int:
-    """Take what is missing of the record, and draw it; 1: a case broke a rule."""
+    """Run the missing cases and update the tables. Return 1 if any violates a rule."""
     asked = _arguments()
     known = table.decode(LINES.read_bytes()) if LINES.exists() else []
     broken = 0
@@ -68,7 +68,7 @@ def _taken(row: Row, asked: argparse.Namespace, known: Sequence[Line]) -> Iterat
 
 
 def _told(row: Row, outcomes: Iterator[Outcome]) -> Iterator[Outcome]:
-    """Say each case that breaks a rule, with what shows it alone."""
+    """Print each rule violation with a command that reproduces it."""
     for outcome in outcomes:
         for rule in outcome.broken:
             sys.stdout.write(f"{running.again(outcome.case, str(row))}    # {rule}\n")

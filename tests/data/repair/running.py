@@ -1,4 +1,4 @@
-"""Many cases at once: sources are written once a server, and cases are judged by a few processes.
+"""Evaluate repair cases in parallel, generating the source data once per server.
 
 Processes and not threads: a server that one thread starts would hold the locks of all the others.
 """
@@ -16,10 +16,10 @@ from tests.data.repair.judge import Case, Outcome, judge
 from tests.data.repair.source import SHAPES, Source
 
 AT_ONCE = 4
-"""Cases at one time: half of a case's time is waiting for servers, and CI has two cores."""
+"""Cases spend half of their time waiting for servers, and CI has two cores."""
 
 Sources = Mapping[str, Source]
-"""By shape."""
+"""Maps each shape name to its source data."""
 
 
 def mend(data: Path, server: str) -> object:
@@ -31,7 +31,7 @@ ALL = (*damage.FOR_ALL, *damage.SPECIAL.values())
 
 
 def sources(server: str, seed: int, only: Collection[str] = ALL) -> Sources:
-    """Let a server write a folder of each shape; without Node its shape is another of Python's."""
+    """Generate a data directory for each shape, using Python if Node is unavailable."""
     shapes = {shape.name: shape for shape in SHAPES}
     if tiers.lacks("node"):
         shapes["node-2"] = shapes["node-2"].of("python")
@@ -51,23 +51,23 @@ def sources(server: str, seed: int, only: Collection[str] = ALL) -> Sources:
 
 
 def cases(seed: int, numbers: range, kinds: Sequence[str] = damage.KINDS) -> list[Case]:
-    """Give so many cases of every kind."""
+    """Return a case for each combination of number and damage kind."""
     return [Case(seed, kind, number) for number in numbers for kind in kinds]
 
 
 def again(case: Case, server: str) -> str:
-    """Give the command that shows one case alone."""
+    """Return the command that reproduces a single case."""
     return f"python -m tests.data.repair.case {case} --server {server}"
 
 
 def outcome(case: Case, some: Sources) -> Outcome:
-    """Judge a case, in a folder that is gone afterwards."""
+    """Evaluate a case in a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="rep-", dir="/tmp") as folder:
         return judge(case, some[case.shape], Path(folder), mend)
 
 
 def outcomes(some: Sources, judged: Sequence[Case]) -> Iterator[Outcome]:
-    """Judge many cases, some at a time."""
+    """Evaluate cases in a process pool."""
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(AT_ONCE, spawn, initializer=_take, initargs=(some,)) as pool:
         yield from pool.map(_outcome, judged)

@@ -1,7 +1,6 @@
-"""A real server on a folder, what it then holds of BullMQ's jobs, and a job added to it.
+"""Start a server on a data directory, read its BullMQ jobs, and add new jobs.
 
-Read with one script of our own, not with what `repair` reads with: the judge shares nothing with
-the judged.
+Jobs are read with a separate script, so that the check shares no code with `repair`.
 """
 
 import asyncio
@@ -79,12 +78,12 @@ return out
 
 @dataclass(frozen=True)
 class View:
-    """What of a folder is judged."""
+    """Selects the data to compare."""
 
     databases: tuple[int, ...] = (0,)
-    """Those that have queues."""
+    """The databases that contain queues."""
     has_queues: bool = True
-    """Whether jobs count; else each element of each key does, as if it were one."""
+    """Whether to compare jobs. If false, each element of each key is treated as a job."""
 
 
 JOBS = View()
@@ -92,10 +91,10 @@ JOBS = View()
 
 @dataclass(frozen=True)
 class Job:
-    """A job hash: what its data comes to, and every place where its id stands."""
+    """A job's identity, payload digest and states."""
 
     uuid: str
-    """Of its data; empty where that cannot be read."""
+    """The UUID from the job data, or an empty string if it is unreadable."""
     payload: str
     """SHA-256 of its data."""
     states: tuple[str, ...]
@@ -103,7 +102,7 @@ class Job:
 
 @dataclass(frozen=True)
 class Held:
-    """What a server holds: each job by queue and id, and ids that stand somewhere without one."""
+    """The jobs on a server by queue and ID, and any IDs without a job hash."""
 
     jobs: Mapping[tuple[str, str], Job]
     ghosts: tuple[tuple[str, str, str], ...]
@@ -145,7 +144,7 @@ class Serving:
         return Held(jobs, tuple(ghost for one in found for ghost in one.ghosts), self._strays())
 
     def add(self, view: View = JOBS) -> Mapping[str, str]:
-        """Add a job to each queue with BullMQ, and give the ids by queue."""
+        """Add a job to each queue with BullMQ, and return the IDs by queue."""
         return asyncio.run(_added(self.socket)) if view.has_queues else {}
 
     def _strays(self) -> int:
@@ -156,7 +155,7 @@ class Serving:
 
 
 def _client(socket: str, db: int = 0) -> redis.Redis:
-    """Give a client that tries once, and waits for the server as long as it takes."""
+    """Return a client with no retries and no timeouts."""
     return redis.Redis(
         unix_socket_path=socket, db=db, retry=Retry(NoBackoff(), 0),
         socket_timeout=None, socket_connect_timeout=None,
@@ -175,7 +174,7 @@ async def _added(socket: str) -> Mapping[str, str]:
 
 @dataclass(frozen=True)
 class Refused:
-    """A server that ended instead of loading its folder."""
+    """The exit details of a server that failed to load its data."""
 
     status: int
     last: str
@@ -223,7 +222,7 @@ def _loaded(life: Serving) -> bool:
 
 
 def _elements(told: Any) -> Held:
-    """Take each element of each key for a job: what it is worth, only its application knows."""
+    """Treat each element of each key as a job, for data that is not from BullMQ."""
     jobs = {}
     for key, elements in told:
         seen = Counter[bytes]()
@@ -235,7 +234,7 @@ def _elements(told: Any) -> Held:
 
 
 def _held(told: Sequence[Any], db: int) -> Held:
-    """Tell jobs of another database by their queue and payload: there they are others."""
+    """Parse a database's jobs, prefixing queues and digests with a nonzero database number."""
     jobs, ghosts = {}, []
     of = f"{db}:" if db else ""
     for name, ids, hashes, _counter in told:

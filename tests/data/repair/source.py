@@ -1,4 +1,4 @@
-"""Folders to damage: written by BullMQ on a real server, with rewrites that end and that break off.
+"""Generate BullMQ data directories with completed and interrupted AOF rewrites.
 
 In each are jobs of every state in three queues, flows, and a plain cache in another database.
 """
@@ -29,18 +29,18 @@ from tests.support.servers import wait_until
 
 @dataclass(frozen=True)
 class Shape:
-    """How a folder comes to be."""
+    """A recipe for generating a data directory."""
 
     name: str
     language: str
     preamble: str
     """Whether the base is an RDB: yes or no."""
     rewrites: tuple[bool, ...]
-    """What follows each phase but the last: a rewrite that ends, or one that is killed."""
+    """For each rewrite between phases, whether it completes or is killed."""
     view: View = JOBS
 
     def of(self, language: str) -> "Shape":
-        """Give the same shape, written by the BullMQ of another language."""
+        """Return the same shape, written by the BullMQ of another language."""
         return dataclasses.replace(self, language=language)
 
 
@@ -54,12 +54,12 @@ SHAPES = (
 )
 
 TWIN = 1_000_000
-"""What is added to the seed for the queues of the second database, which have the same names."""
+"""The seed offset for the identically named queues in the second database."""
 
 
 @dataclass(frozen=True)
 class Source:
-    """A folder that is whole, and what a server holds that loads it."""
+    """An intact data directory and the contents that a server loads from it."""
 
     shape: str
     server: str
@@ -74,12 +74,12 @@ class Source:
 
     @property
     def manifest(self) -> Manifest:
-        """What leads its files."""
+        """The parsed AOF manifest."""
         return manifests.parse(self.files[MANIFEST])
 
     @property
     def increments(self) -> list[str]:
-        """Their names, in the order of the manifest."""
+        """The names of the incremental files, in manifest order."""
         return [os.fsdecode(one.name) for one in self.manifest.increments]
 
     @property
@@ -118,7 +118,7 @@ RECORDED = {"bull-3": JOBS, "others": View(has_queues=False)}
 
 
 def play(server: str, name: str, folder: Path) -> Source:
-    """Let a server make a base of the first half of a recorded increment; the rest stays one."""
+    """Rewrite the first half of a recorded AOF as a base, keeping the rest as an increment."""
     text = gzip.decompress(
         Path(__file__).with_name("recorded").joinpath(f"{name}.aof.gz").read_bytes()
     )
@@ -144,7 +144,7 @@ _STAMPS = re.compile(rb"(?<=\r\n)#TS:[0-9]+\r\n|\A#TS:[0-9]+\r\n")
 
 
 def of_redis_6(whole: Source) -> Source:
-    """Give the same folder as Redis 7 takes it over from Redis 6: with commands behind the RDB."""
+    """Return the layout after an upgrade from Redis 6, with commands following the RDB."""
     text = _STAMPS.sub(b"", whole.files[whole.increments[0]])
     selects = (one.start for one in units(text) if text.startswith(SELECT[:18], one.start))
     middle = next(at for at in selects if at > len(text) // 2)
@@ -170,7 +170,7 @@ def _held_of(server: str, files: Mapping[str, bytes], data: Path, view: View) ->
 
 
 def _files(life: Serving, data: Path) -> Mapping[str, bytes]:
-    """Read what a server has written, all of it."""
+    """Wait for pending writes and read all AOF files."""
     wait_until(lambda: not _pending(life), "what was written")
     parts = (data / FOLDER).iterdir()
     return {path.name: path.read_bytes() for path in parts if "temp-" not in path.name}

@@ -9,7 +9,7 @@ from tests.data.repair.judge import Outcome
 
 
 class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What all cases of one kind came to on one server."""
+    """The aggregated results for one damage kind on one server."""
 
     server: str
     """Product and version: `redis 7.0.15`."""
@@ -23,17 +23,17 @@ class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     repair: int
     """Jobs kept by `sturdis repair`."""
     due: int
-    """Cases in which whole jobs follow the damage that `--fix` threw away."""
+    """Cases in which `--fix` discarded intact jobs after the damage."""
     more: int
     """Cases in which `repair` kept strictly more."""
     fewer: int
     """Cases in which it kept fewer."""
     two_states: int
-    """Cases after which a job stood in two places."""
+    """Cases that left a job in two states."""
     broken: int
     """Cases that broke any rule, those of `fewer` and `two_states` among them."""
     limits: int = 0
-    """Cases that broke one where no byte shows it."""
+    """Cases that violated a rule because the damage was undetectable."""
     harm_bare: int = 0
     """Jobs that are missing, changed or would run again after a bare start."""
     harm_fix: int = 0
@@ -41,16 +41,16 @@ class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     worse: int = 0
     """Cases in which `repair` does more harm than a bare start, or than `--fix`."""
     day: str = ""
-    """When they were judged."""
+    """The date on which the cases ran."""
 
 
 def encode(line: Line) -> bytes:
-    """Give one line of JSON."""
+    """Encode a summary as one line of JSON."""
     return msgspec.json.encode(line, order="deterministic") + b"\n"
 
 
 def decode(text: bytes) -> list[Line]:
-    """Read lines; of the same server, kind and seed the last one counts."""
+    """Parse JSON lines, keeping the last entry for each server, kind and seed."""
     found = (msgspec.json.decode(one, type=Line) for one in text.splitlines())
     return list({(one.server, one.kind, one.seed): one for one in found}.values())
 
@@ -96,7 +96,7 @@ PAGE_COLUMNS = 8
 
 
 def summary(told: Sequence[Line]) -> str:
-    """Say in one line what all cases came to."""
+    """Return a one-line summary of all cases."""
     cases, jobs, fix, repair, *counts = _cells(told)
     bare, by_fix, by_repair, worse, more, due, two_states, limits = counts
     return (
@@ -107,7 +107,7 @@ def summary(told: Sequence[Line]) -> str:
 
 
 def taken(told: Sequence[Line]) -> str:
-    """Say how many cases are on record, from when, and what takes them again."""
+    """Describe the number and dates of the recorded cases, and how to rerun them."""
     servers: dict[int, set[str]] = {}
     for one in told:
         servers.setdefault(one.cases, set()).add(one.server)

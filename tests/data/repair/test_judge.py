@@ -1,4 +1,4 @@
-"""The judge sees what a repair does wrong, and each damage is what its name says."""
+"""The repair checker detects bad repairs, and each kind of damage matches its name."""
 
 import functools
 import random

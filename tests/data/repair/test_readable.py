@@ -1,4 +1,4 @@
-"""What files say by themselves, compared with what a server holds."""
+"""Compare the readable contents of AOF files with the data on a server."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What a repair concludes from commands about keys is what a server makes of them."""
+"""The keys that a repair infers from commands match the keys on a real server."""
 
 import tempfile
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What `sturdis repair` refuses: one clear error, nothing touched."""
+"""`sturdis repair` rejects bad input with one clear error and changes nothing."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""Where the units of a file that is whole lie, read in the simplest way."""
+"""A minimal parser that finds the unit boundaries in an intact AOF."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -6,14 +6,14 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Unit:
-    """A command alone, a transaction or an annotation: from its first byte to behind its last."""
+    """The byte range of a single command, transaction or annotation."""
 
     start: int
     end: int
 
 
 def units(whole: bytes) -> Iterator[Unit]:
-    """Give the units of an increment that nothing happened to."""
+    """Yield the units of an intact incremental AOF."""
     start: int | None = None
     at = 0
     while at < len(whole):
@@ -27,7 +27,7 @@ def units(whole: bytes) -> Iterator[Unit]:
 
 
 def _line(whole: bytes, at: int) -> tuple[list[bytes], int]:
-    """Give the words of the command at an offset, none for an annotation, and where it ends."""
+    """Return a command's arguments and end offset. Annotations have no arguments."""
     is_command = whole[at : at + 1] == b"*"
     begun, at = at, whole.index(b"\n", at) + 1
     words: list[bytes] = []

@@ -1,4 +1,4 @@
-"""A command without STORE reads the backup of `up` only for the server of that `up`."""
+"""A command without STORE uses the local server's backup only for that server."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""A restore whose server loads the moment while it is fetched: what goes wrong meanwhile."""
+"""Failures while the server loads a restore point that is still downloading."""
 
 import os
 import re

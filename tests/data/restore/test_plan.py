@@ -1,4 +1,4 @@
-"""Which objects make up a moment, and what is told where none do."""
+"""Selection of the objects for a restore point, and the errors if none match."""
 
 from datetime import UTC, datetime
 

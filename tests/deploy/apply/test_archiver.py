@@ -1,4 +1,4 @@
-"""What `apply` says of an archiver, by its pod and its log."""
+"""How `apply` diagnoses the backup process from its pod and log."""
 
 import pytest
 

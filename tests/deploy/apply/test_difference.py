@@ -1,4 +1,4 @@
-"""The difference of two states, as people read it before they agree."""
+"""The human-readable diff that is shown before confirmation."""
 
 import copy
 

@@ -1,4 +1,4 @@
-"""What stands against applying: each refused before anything is changed, with what to do."""
+"""Preflight checks for `apply` fail with advice before anything is changed."""
 
 import copy
 import itertools
@@ -43,7 +43,7 @@ def refusal(spec: Spec, facts: Facts, *, adopt: bool = False) -> ClusterError:
 
 
 def changed(facts: Facts, ref: Ref, change: Callable[[Manifest], Any]) -> Facts:
-    """Give the facts with one object otherwise."""
+    """Return a copy of `facts` with one object modified."""
     live = copy.deepcopy(dict(facts.live))
     found = live[ref]
     assert found is not None

@@ -1,4 +1,4 @@
-"""Whether data of a server that others started would be found by ours, and what else is lost."""
+"""Checks that adopting an unmanaged server does not lose its data."""
 
 import copy
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The plan of `apply`: what each object needs, decided from what is there."""
+"""`apply` plans an action for each object from the live cluster state."""
 
 import copy
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""How far a deployment is, and when it serves."""
+"""Rollout progress and readiness of a deployment."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""From one server to another: by their images, by what serves, and what `apply` says to it."""
+"""How `apply` detects and checks a change of server product or version."""
 
 import copy
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""The Helm chart: sound, and of the objects that Kustomize composes."""
+"""The Helm chart is valid and produces the same objects as Kustomize."""
 
 import pytest
 import yaml

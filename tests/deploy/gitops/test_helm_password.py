@@ -1,4 +1,4 @@
-"""The chart opens no data that may have had a password; a stand-in is the API server."""
+"""The chart never exposes data that may have had a password (fake API server)."""
 
 import pytest
 

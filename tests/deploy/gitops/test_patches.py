@@ -1,4 +1,4 @@
-"""What an overlay says is what its environment differs by, and nothing else."""
+"""An overlay contains only the differences between its environment and the base."""
 
 import copy
 

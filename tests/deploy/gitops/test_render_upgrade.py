@@ -1,4 +1,4 @@
-"""`render` into a tree whose server could not be followed by the one of the spec."""
+"""`render` checks that the configured server can replace the one already rendered."""
 
 import json
 from pathlib import Path

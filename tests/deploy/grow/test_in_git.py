@@ -1,4 +1,4 @@
-"""Growing what Argo CD or Flux keeps as it is in Git."""
+"""Growing a volume that is managed by Argo CD or Flux."""
 
 import copy
 from dataclasses import replace

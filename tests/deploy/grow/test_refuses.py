@@ -1,4 +1,4 @@
-"""What stands against growing, found before anything is changed."""
+"""Preflight checks for growing a volume."""
 
 import copy
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""`up` with sentinels: one member's files or trouble never cost what the others have."""
+"""With Sentinel, one damaged member never causes data loss on the other members."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`up --bind` and `--password-file`: other machines come in, who does not know the password not."""
+"""`up --bind` and `--password-file` allow remote clients only with the password."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`up` as a kubelet: what ended is started again, what hangs is replaced, and people are told."""
+"""`up` restarts processes that exit or hang, and notifies the user."""
 
 import functools
 import os

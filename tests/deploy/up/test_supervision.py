@@ -1,4 +1,4 @@
-"""The machine that decides what `up` does, case by case."""
+"""Individual transitions of the supervisor state machine."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The machine that decides what `up` does, over all orders of events."""
+"""The supervisor state machine, checked over all event orders."""
 
 from collections import deque
 

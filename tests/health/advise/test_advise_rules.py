@@ -1,4 +1,4 @@
-"""What follows from the figures of a server: how many times its load fits, and what helps."""
+"""Tests for the headroom estimates and tuning advice derived from server metrics."""
 
 import pytest
 from hypothesis import given

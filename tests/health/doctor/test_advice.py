@@ -1,4 +1,4 @@
-"""Whatever `verify` and `doctor` say to type: typing it never costs data, on any kind of server."""
+"""Tests that commands suggested by `verify` and `doctor` never lose data."""
 
 import contextlib
 import json
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.tier("embedded")
 (STOCK,) = (row for row in matrix.ROWS if str(row) == "redis-7.0")
 
 ROUNDS = 4
-"""Looks after each of which everything is typed: advice may lead to further advice."""
+"""Maximum rounds of following advice, since one fix may lead to further advice."""
 
 KEYS = 300
 
@@ -34,7 +34,7 @@ COMMAND = re.compile(r"sturdis (?:cli|doctor|verify|copy)\b")
 
 
 def commands_in(advice: str) -> Iterator[list[str]]:
-    """Yield the words of each Sturdis command in a fix."""
+    """Yield the arguments of each Sturdis command in a fix."""
     for line in advised_commands(advice):
         for command in filter(COMMAND.match, line.split(" && ")):
             yield shlex.split(command)[1:]
@@ -91,7 +91,7 @@ def fill(server: Server) -> None:
 
 
 def advice(url: str) -> list[list[str]]:
-    """Return every command that a look at the server says to type."""
+    """Return every command that `verify` and `doctor` suggest for the server."""
     checks = json.loads(sturdis("verify", url, "--json").stdout)["checks"]
     found = json.loads(sturdis("doctor", url, "--json").stdout)["findings"]
     return [words for item in (*checks, *found) for words in commands_in(item["do"])]

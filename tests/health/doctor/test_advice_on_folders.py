@@ -1,4 +1,4 @@
-"""What is said about a data folder, typed as it is printed: no key is lost by it."""
+"""Tests that following the advice for a data directory never loses keys."""
 
 import json
 import os
@@ -64,7 +64,7 @@ def advice_of(answer: subprocess.CompletedProcess[str]) -> str:
 
 
 def end(server: Server) -> None:
-    """End it as a person does who was told to wait for the rewrite."""
+    """Wait for the AOF rewrite to finish, then stop the server."""
     wait_until(lambda: persistence(server, "aof_rewrite_in_progress") == "0", "the rewrite")
     server.process.terminate()
     server.process.wait()

@@ -1,4 +1,4 @@
-"""The answer says first whether jobs run, and accepted findings set no status."""
+"""Tests that job health is reported first and ignored findings do not set the exit code."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`doctor --append-only` on a server that ends, fails or is given up while its file is written."""
+"""Tests for `doctor --append-only` when the rewrite fails or is interrupted."""
 
 import os
 import resource

@@ -1,4 +1,4 @@
-"""What `doctor --append-only` decides before it changes anything."""
+"""Tests for the plan that `doctor --append-only` makes before changing anything."""
 
 from dataclasses import replace
 

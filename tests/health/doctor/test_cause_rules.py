@@ -1,4 +1,4 @@
-"""Connections, releases and load: what fits a cause, and what only looks like it."""
+"""Tests for the rules that trace problems to connections, library versions or load."""
 
 import re
 

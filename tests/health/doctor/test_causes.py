@@ -1,4 +1,4 @@
-"""Faults between real workers and their server: the cause is named, and its cure lasts."""
+"""Tests for diagnosing and fixing faults between real workers and their server."""
 
 import json
 import re

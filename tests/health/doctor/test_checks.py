@@ -1,4 +1,4 @@
-"""What a doctor says of what one look at a server shows, where a check of `verify` judges it."""
+"""Tests for the `doctor` findings that come from `verify` checks."""
 
 import pytest
 from msgspec.structs import replace

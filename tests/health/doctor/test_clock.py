@@ -1,4 +1,4 @@
-"""What `doctor` says of a server whose clock was set back, and how fsyncs come again."""
+"""Tests for detecting and fixing stopped fsyncs after the clock is set back."""
 
 import threading
 

@@ -1,4 +1,4 @@
-"""What `doctor` finds wrong with a real server and real BullMQ, and does not where nothing is."""
+"""Tests for `doctor` against real BullMQ on healthy and faulty servers."""
 
 import asyncio
 import contextlib
@@ -210,7 +210,7 @@ def test_flipped_byte_under_a_running_server_is_fixed_from_memory(tmp_path):
 
 
 def damage(path: Path) -> None:
-    """Put what is no beginning of a command into the middle of a file."""
+    """Corrupt the first byte of a command in the middle of the file."""
     content = path.read_bytes()
     at = content.index(b"*3\r\n", len(content) // 2)
     with path.open("r+b") as file:

@@ -1,4 +1,4 @@
-"""What a doctor says of what was seen."""
+"""Tests for the `doctor` rules for Kubernetes deployments."""
 
 import pytest
 from hypothesis import given

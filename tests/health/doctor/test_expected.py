@@ -1,4 +1,4 @@
-"""What a team expects of its queues, as `doctor` and `watch` obey it on a real server."""
+"""Tests for per-queue rules in `doctor` and `watch` on a real server."""
 
 import json
 
@@ -51,7 +51,7 @@ def test_rejects_a_malformed_statement(text):
 
 
 def finished(queue, age, *jobs):
-    """Return the commands for a queue whose jobs, as pairs of name and end, are so old."""
+    """Return commands that record (name, outcome) jobs as finished `age` seconds ago."""
     commands, at = waiting(queue, 0)[:1], clock.now_ms() - 1000 * age
     for job, (name, end) in enumerate(jobs, 1):
         key, entry = f"bull:{queue}:events", f"{at}-*"

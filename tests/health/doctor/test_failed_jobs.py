@@ -1,4 +1,4 @@
-"""Failed jobs and twins of real BullMQ and Bull, in `doctor` and `queues show`."""
+"""Tests for failed and duplicate BullMQ and Bull jobs in `doctor` and `queues show`."""
 
 import json
 import subprocess

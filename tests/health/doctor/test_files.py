@@ -1,4 +1,4 @@
-"""What a doctor says of a server's files, and when it heals one that refuses writes."""
+"""Tests for diagnosing data files and planning the repair of rejected writes."""
 
 import pytest
 from hypothesis import given

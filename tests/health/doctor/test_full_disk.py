@@ -1,4 +1,4 @@
-"""What `doctor` says of a disk that was full, and how the file is whole again before a restart."""
+"""Tests for detecting and repairing AOF damage from a full disk before a restart."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""`doctor --heal`: writes that stay refused after one failed fsync are taken again."""
+"""Tests that `doctor --heal` restores writes after a failed fsync."""
 
 import contextlib
 import json

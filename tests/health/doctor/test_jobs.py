@@ -1,4 +1,4 @@
-"""What `doctor` finds out of place among BullMQ's jobs on a real server."""
+"""Tests for detecting inconsistent BullMQ jobs on a real server."""
 
 import asyncio
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""What a doctor says of a server that was looked at twice."""
+"""Tests for the `doctor` rules that compare two samples of a server."""
 
 import math
 import re

@@ -1,4 +1,4 @@
-"""What the last words of a server mean."""
+"""Tests for interpreting the last lines of a server's log."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A node that does not report: what is told, and when its being declared off is refused."""
+"""Tests for diagnosing unresponsive nodes and validating `--node-is-off`."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""The script that looks from inside a pod, run by the shells that images have."""
+"""Tests for the pod inspection script under the shells found in container images."""
 
 import os
 import shutil

@@ -1,4 +1,4 @@
-"""Evidence that tells causes apart, and what looks alike but is no problem."""
+"""Tests for distinguishing the causes of queue problems and avoiding false positives."""
 
 import pytest
 from msgspec.structs import replace

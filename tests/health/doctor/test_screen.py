@@ -1,4 +1,4 @@
-"""Doctor's screen has its four properties on generated results."""
+"""Property and snapshot tests for the output of `doctor`."""
 
 import os
 import random

@@ -1,4 +1,4 @@
-"""The skill for coding agents says what is true of the commands."""
+"""Tests that the skill for coding agents describes the commands accurately."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""When a doctor says that what is written is not forced to the disk, and when it does not."""
+"""Tests for detecting writes that are never fsynced."""
 
 import pytest
 from hypothesis import given

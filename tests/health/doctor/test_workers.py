@@ -1,4 +1,4 @@
-"""Why jobs wait and nobody takes them, told apart by `doctor` on queues of real workers."""
+"""Tests for diagnosing why jobs are not picked up, using real workers."""
 
 import itertools
 import re

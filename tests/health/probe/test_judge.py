@@ -1,4 +1,4 @@
-"""What a probe makes of samples of a queue."""
+"""Tests for how the probe evaluates queue samples."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""How often a server is probed, and what of it is told."""
+"""Tests for the interval between server probes."""
 
 import os
 import signal

@@ -1,4 +1,4 @@
-"""Whether anybody takes the jobs of a queue, judged on a real server with real workers."""
+"""Tests for the worker probe against a real server and real workers."""
 
 import asyncio
 import os

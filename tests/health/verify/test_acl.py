@@ -1,4 +1,4 @@
-"""`verify` as a user who may not do everything, or of a server that does not know everything."""
+"""Tests for `verify` with restricted permissions or renamed commands."""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Checks that compare figures, at every figure."""
+"""Property tests for checks with numeric thresholds."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""Checks without their evidence: unknown, or nothing to judge."""
+"""Tests that checks without evidence are reported as unknown or not applicable."""
 
 import pytest
 from msgspec.structs import replace

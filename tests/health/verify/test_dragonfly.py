@@ -1,4 +1,4 @@
-"""What `verify` and `doctor` say of a Dragonfly, by a stand-in that behaves as one."""
+"""Tests for `verify` and `doctor` against a fake Dragonfly server."""
 
 import json
 import shutil

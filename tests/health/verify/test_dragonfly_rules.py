@@ -1,4 +1,4 @@
-"""What is concluded from the INFO that a real Dragonfly was recorded to send."""
+"""Tests for evaluating INFO output recorded from a real Dragonfly server."""
 
 import pytest
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""The stand-in for Dragonfly answers as the real one was recorded to."""
+"""Tests that the fake Dragonfly server matches recordings of the real one."""
 
 import re
 import shutil

@@ -1,4 +1,4 @@
-"""What a killed `verify` leaves, and who removes it; and a `verify` that writes nothing."""
+"""Tests for cleaning up after a killed `verify`, and for read-only runs."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What `verify` says of Longhorn's policy when the spec asks for the pod to leave a lost node."""
+"""Tests for the check of Longhorn's pod deletion policy for lost nodes."""
 
 import pytest
 

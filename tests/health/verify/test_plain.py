@@ -1,4 +1,4 @@
-"""What `verify` says of a deployment with `profile: plain`."""
+"""Tests for `verify` on a deployment with `profile: plain`."""
 
 import pytest
 from msgspec.structs import replace

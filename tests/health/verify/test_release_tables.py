@@ -1,4 +1,4 @@
-"""The release tables as `verify` applies them: no pass without knowledge, and advice that ends."""
+"""Tests for how `verify` applies the version tables and recommends upgrades."""
 
 import re
 

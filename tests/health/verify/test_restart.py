@@ -1,4 +1,4 @@
-"""`verify --restart`: a real server ends, is started again, and has what was written."""
+"""Tests that `verify --restart` restarts a real server without losing data."""
 
 import contextlib
 import json

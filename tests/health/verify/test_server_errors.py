@@ -1,4 +1,4 @@
-"""Each error of a real server gets one finding, whose advice, typed as printed, lets jobs flow."""
+"""Tests that each server error gets one finding whose advice restores job processing."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""The cure for a server's error depends on what else is known, and is given once."""
+"""Tests that the fix for a server error fits the context and is reported once."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""What `verify` is aimed at: found, named, shut, silent, or not there at all."""
+"""Tests for `verify` on discovered, explicit, protected and unreachable servers."""
 
 import contextlib
 import itertools

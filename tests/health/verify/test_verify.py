@@ -1,4 +1,4 @@
-"""`verify` on real servers: what holds passes, what does not fails alone."""
+"""Tests that `verify` passes healthy servers and fails only the affected checks."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""Servers that are wrong in one way each: exactly the check on it speaks."""
+"""Tests that each server misconfiguration affects only its own check."""
 
 import contextlib
 import json

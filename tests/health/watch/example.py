@@ -1,4 +1,4 @@
-"""A generated day for the picture of the page. The page and the finding's words are real."""
+"""Generate a day of example data for the dashboard screenshot."""
 
 import math
 import random
@@ -25,7 +25,7 @@ WAITING = 2_880
 
 
 def fill(watcher: Watcher, address: str) -> None:
-    """Give a watcher that has found invoices without workers a day of history."""
+    """Return a watcher that has found invoices without workers a day of history."""
     view, chance, step = watcher.view, random.Random(1), STEPS[DAY]  # noqa: S311  no secret
     now = view.at
     for ago in range(DAY, -1, -step):

@@ -1,4 +1,4 @@
-"""What the end of a problem says is left."""
+"""Tests for how resolution notices report failed, dropped and removed jobs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""When delayed jobs are an incident."""
+"""Tests for alerts on accumulating delayed jobs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""When failures are an incident, and when that is over."""
+"""Tests for opening and resolving alerts on failing jobs."""
 
 import random
 from itertools import cycle

@@ -1,4 +1,4 @@
-"""The history is bounded, and shows gaps; the state folder guards itself."""
+"""Tests for history size and gaps, and for validating and locking the state directory."""
 
 import pytest
 

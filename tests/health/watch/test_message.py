@@ -1,4 +1,4 @@
-"""How a message reads."""
+"""Tests for the formatting of notifications."""
 
 from math import inf
 

@@ -1,4 +1,4 @@
-"""The common services are what Apprise would make of their URLs. Nothing is sent."""
+"""Tests that common notification URLs resolve as in Apprise. Nothing is sent."""
 
 import subprocess
 import sys

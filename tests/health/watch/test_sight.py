@@ -1,4 +1,4 @@
-"""Losing sight of what earlier rounds saw."""
+"""Tests for alerts when something can no longer be monitored."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""When a finding is told, and how a message reads."""
+"""Tests for when findings are notified, repeated and resolved."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""When waits are an incident, and when that is over."""
+"""Tests for opening and resolving alerts on waiting jobs."""
 
 import pytest
 

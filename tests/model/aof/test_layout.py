@@ -1,4 +1,4 @@
-"""Where units and their frame are, held against increments whose units are known."""
+"""Tests for locating commands, transactions and framing bytes in an AOF."""
 
 import pytest
 from hypothesis import given

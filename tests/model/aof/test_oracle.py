@@ -1,4 +1,4 @@
-"""sturdis.model.aof held against Redis' own checker, on what real servers and clients wrote."""
+"""Compare sturdis.model.aof with redis-check-aof on files written by real servers."""
 
 import random
 import re

@@ -1,4 +1,4 @@
-"""What a coverage says, which name is suggested, and that no search can drop its coverage."""
+"""Tests for search coverage reporting and queue name suggestions."""
 
 import ast
 from base64 import b64encode

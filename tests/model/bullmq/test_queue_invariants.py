@@ -1,4 +1,4 @@
-"""The judgements of `queues check`, on plain values."""
+"""Unit tests for the rules of `queues check`."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""Which errors count as the same."""
+"""Tests for grouping job errors by signature."""
 
 import random
 import string

@@ -1,4 +1,4 @@
-"""Compressed strings and packed collections, as far as no server of the matrix writes them."""
+"""Tests for LZF strings and packed encodings that the tested servers do not write."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""What is read out of an RDB is what its server says."""
+"""Tests that values parsed from an RDB match those returned by the server."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The alerts as values: each is tried both ways, has a runbook, and asks one deployment alone."""
+"""Tests that each alert has test cases, a runbook and deployment-specific selectors."""
 
 import re
 

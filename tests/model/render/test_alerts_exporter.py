@@ -1,4 +1,4 @@
-"""The alerts on what the real exporter tells: of a healthy server, and of each fault."""
+"""Tests for alerts on real exporter metrics from healthy and faulty servers."""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""bull-board beside the server: who reaches it, what it may do, and that no password is in it."""
+"""Tests for the bull-board manifests: network access, permissions and passwords."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""A server in a pod whose certificate is renewed: it shows the new one without a restart."""
+"""Tests that a server in a pod loads a renewed certificate without a restart."""
 
 import shutil
 import ssl

@@ -1,4 +1,4 @@
-"""The dashboard: JSON that Grafana reads, the same bytes each time, one per deployment."""
+"""Tests for the rendered Grafana dashboard."""
 
 import json
 from itertools import combinations

@@ -1,4 +1,4 @@
-"""A rendered tree whose server changes: what could not read the data that may be there."""
+"""Tests for data compatibility checks when the rendered server image changes."""
 
 import json
 from typing import Any

@@ -1,4 +1,4 @@
-"""Resources for operators: valid by the operators' definitions, and free of their known traps."""
+"""Tests that operator resources match the CRDs and avoid known operator pitfalls."""
 
 import lzma
 from typing import Any

@@ -1,4 +1,4 @@
-"""What ordinary clusters ask of a deployment: where its pod runs, its volume, its labels."""
+"""Tests for pod scheduling, volume and label settings."""
 
 from typing import Any
 

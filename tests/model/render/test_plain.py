@@ -1,4 +1,4 @@
-"""`profile: plain`: what it renders and refuses, and its command on real servers."""
+"""Tests for `profile: plain`: rendering, validation and the start command."""
 
 import contextlib
 import os
@@ -250,7 +250,7 @@ def lasting_contents(link):
 
 
 def harmed_by_cuts(container, seed, count):
-    """Cut a file of BullMQ at seeded places; return those after which a restart changes data."""
+    """Truncate the AOF at random offsets and return those that cause corruption."""
     parts, whole = container.folder / "appendonlydir", container.folder / "whole"
     with container.running(), container.link() as link:
         node = [tiers.program("node"), "--input-type=module", "-e", LOAD, str(container.port)]

@@ -1,4 +1,4 @@
-"""The probe of a pod, asked of servers in every state: it reads the reply, not the exit status."""
+"""Tests for the pod probe script against servers in every state."""
 
 import contextlib
 import signal

@@ -1,4 +1,4 @@
-"""The rendered haproxy.cfg, on HAProxy with real servers and sentinels: who gets the writes.
+"""Tests for write routing with the rendered haproxy.cfg and real servers.
 
 The sentinels never fail over by themselves here. Each test tells them whom to name.
 """

@@ -1,4 +1,4 @@
-"""The objects that lead the address of several servers to their master, and their check."""
+"""Tests for the proxy manifests and the checks that verify them."""
 
 import copy
 

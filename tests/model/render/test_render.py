@@ -1,4 +1,4 @@
-"""`sturdis render`: writing a tree, finding what differs, and losing nothing that was edited."""
+"""Tests for `sturdis render`: writing, diffing and preserving manual edits."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What is rendered: the deployment of the README, and the tree of any spec."""
+"""Tests for the rendered manifests, with default and generated specs."""
 
 import functools
 import io

@@ -1,4 +1,4 @@
-"""Scanners of Kubernetes objects find nothing in what is rendered without a reason beside it."""
+"""Tests that the manifests pass Kubernetes scanners, with justified exemptions."""
 
 import json
 import re

@@ -1,4 +1,4 @@
-"""The scripts of a pod as texts, and what they say where the image or the volume is wrong."""
+"""Tests for pod scripts: linting, and errors for unusable images and volumes."""
 
 import contextlib
 import os

@@ -1,4 +1,4 @@
-"""What container `redis` does before its server starts: the guard of model/aof, in a shell."""
+"""Tests that the start script checks the AOF the same way as the Python code."""
 
 import functools
 import os
@@ -43,7 +43,7 @@ def data(tmp_path):
 
 
 def code_of_core(server: str, data: Path) -> str:
-    """Give the code of the refusal of sturdis.model.aof; empty: the server may start."""
+    """Return the Python AOF guard's error code, or "" if the server may start."""
     lock = os.open(os.devnull, os.O_RDONLY)
     with closing(DataFolder(data, lock)) as folder:
         try:
@@ -132,7 +132,7 @@ def test_newer_snapshot_warns_without_blocking_the_start(shell, data):
 @one_server
 @pytest.mark.parametrize("shell_name", ["dash"], scope="module")
 def test_base_full_of_uuids_does_not_slow_the_start(shell, data):
-    """Their length is a dollar sign to who looks for commands: that took minutes."""
+    """A UUID's length byte (36) is `$`, which the scan could mistake for a command."""
     names = (f"${uuid.UUID(int=number * 3**75 % 2**128)}" for number in range(120_000))
     write(data, start_corpus.folder() | {start_corpus.BASE: b"REDIS0011" + "".join(names).encode()})
     assert code(run(shell, data)) == ""

@@ -1,4 +1,4 @@
-"""What scan.awk says of a file's end, held against sturdis.model.aof/scan."""
+"""Tests that scan.awk classifies AOF tails the same way as the Python scanner."""
 
 import random
 import subprocess

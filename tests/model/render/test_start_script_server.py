@@ -1,4 +1,4 @@
-"""The server that the start script starts: whose process it is, and who may do what on it."""
+"""Tests for the process and ACL users of the server that the start script runs."""
 
 import hashlib
 import os

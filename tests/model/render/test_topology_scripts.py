@@ -1,4 +1,4 @@
-"""What the scripts of a pod do with a volume that was used with the other topology."""
+"""Tests for pod scripts on a volume that was used with another topology."""
 
 import contextlib
 import subprocess

@@ -1,4 +1,4 @@
-"""What is rendered reads the same to every YAML."""
+"""Tests that rendered YAML parses identically as YAML 1.1 and 1.2."""
 
 import io
 

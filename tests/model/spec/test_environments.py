@@ -1,4 +1,4 @@
-"""What an environment changes, what it keeps, and how its problems are told."""
+"""Tests for environment overrides and their error messages."""
 
 from typing import Any
 

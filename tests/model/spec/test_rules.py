@@ -1,4 +1,4 @@
-"""What no spec may mean, whatever its form: alone, and together."""
+"""Tests for the semantic validation rules of the spec."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""The JSON Schema that editors read, and that it judges as the reader does."""
+"""Tests that the JSON Schema is valid and agrees with the spec parser."""
 
 import re
 from collections import Counter

@@ -1,4 +1,4 @@
-"""What YAML makes of a text that its writer did not mean: each trap with its line and its words."""
+"""Tests for the error messages and line numbers of common YAML pitfalls."""
 
 import contextlib
 import time

@@ -1,4 +1,4 @@
-"""Runs one real BullMQ job through a server, below a prefix that is removed afterwards."""
+"""Runs a real BullMQ job on a server, under a temporary key prefix."""
 
 import asyncio
 import time
@@ -40,7 +40,7 @@ REPLY_SECONDS = 12.0
 
 
 def left_by(prefix: str) -> tuple[str, ...]:
-    """Return the name of every key that a run below `prefix` may leave."""
+    """Return all keys that a probe job may leave behind under `prefix`."""
     return (*keys.of_queue(prefix, QUEUE), *keys.of_job(prefix, QUEUE, JOB_ID))
 
 
@@ -68,7 +68,7 @@ def run(
 
 
 class _WorkerError(Exception):
-    """An error that a worker reported, and that is not one of its connection."""
+    """A worker error that was not caused by the Redis connection."""
 
 
 async def _run(address: Address, prefix: str, seconds: float) -> JobRun:
@@ -137,7 +137,7 @@ async def _process(address: Address, prefix: str, seconds: float) -> str:
 
 
 def _cause(error: BaseException) -> BaseException:
-    """Return the error of the connection that a worker wrapped in its own, if there is one."""
+    """Return the underlying connection error if there is one, or else a `_WorkerError`."""
     cause: BaseException | None = error
     while cause is not None:
         if isinstance(cause, RedisError | OSError):

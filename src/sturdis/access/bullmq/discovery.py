@@ -1,4 +1,4 @@
-"""Finds the queues that a task works on: those that are named, or all of a server."""
+"""Finds the queues to operate on, either by name or by scanning the server."""
 
 from collections.abc import Collection, Container, Sequence
 
@@ -17,7 +17,7 @@ from sturdis.text.invocation import sturdis
 def find(
     masters: Masters, names: Sequence[Queue] = (), *, progress: search.Progress | None = None
 ) -> tuple[list[QueueSnapshot], Coverage]:
-    """Return the named queues, or else all, and how much of the server was searched for them.
+    """Return the requested queues (all by default) and the search coverage.
 
     If the address names a database, only that one is searched.
 

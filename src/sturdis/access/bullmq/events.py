@@ -19,10 +19,10 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply, count, text
 
 PAGE = 1_000
-"""Events that one command reads: other clients wait about 1 ms."""
+"""Number of events read per command. This blocks other clients for about 1 ms."""
 
 TAKEN_BYTES = 2 << 20
-"""Where `take` stops: events hold the jobs' return values."""
+"""Size limit for `take`. Events can be large because they include job return values."""
 
 Break = Literal["", "trimmed", "reset", "rollback"]
 """Why an event is missing from a stream.
@@ -37,7 +37,7 @@ class Extent(Struct, frozen=True):
 
     first: str = ""
     last: str = ""
-    """Of a stream that was trimmed to nothing, the last event that it had."""
+    """The last event ID, which is set even if all events have been trimmed."""
     added: int | None = None
     """The stream's `entries-added`; None if the server does not report it."""
     is_untrimmed: bool = False
@@ -51,7 +51,7 @@ class Extent(Struct, frozen=True):
 
 
 def newest(link: Connection, queues: Sequence[Queue], number: int) -> Iterator[list[Event] | None]:
-    """Yield the latest events of each queue, the newest first; None if there is no room for them.
+    """Yield each queue's latest events, newest first, or None if server memory is too low.
 
     There may be fewer than `number` if they are large.
     """
@@ -85,7 +85,7 @@ def last_id(link: Connection, queue: Queue, until: str = "+") -> str:
 
 
 def extent(link: Connection, queue: Queue) -> Extent:
-    """Return which events a queue's stream holds."""
+    """Return the range of event IDs in a queue's stream."""
     key = queue.key("events")
     ends = [("XRANGE", key, "-", "+", "COUNT", 1), ("XREVRANGE", key, "+", "-", "COUNT", 1)]
     oldest, newest = (take(events, 1) for events in _read_ranges(link, ends))
@@ -120,7 +120,7 @@ def holds(link: Connection, queue: Queue, *event_ids: str) -> bool:
 
 
 def read(link: Connection, queue: Queue, after: str = "", last: str = "+") -> Iterator[Event]:
-    """Yield the events after one id, or from the oldest, up to another."""
+    """Yield the events following `after` (by default all), up to and including `last`."""
     if last == "+" or order(after) < order(last):
         yield from read_range(link, queue, "XRANGE", just_after(after), last)
 

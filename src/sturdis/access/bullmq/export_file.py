@@ -89,7 +89,7 @@ class ExportFile(AbstractContextManager["ExportFile"]):
             self._file.append([encode(End(file=self.name, lines=self._lines, gaps=gaps))])
             os.fsync(self._file.fileno())
             size = self._file.tell()
-            self._file.close()  # Windows renames no open file
+            self._file.close()  # Windows cannot rename an open file
             try:
                 os.link(self._partial, self.path)  # unlike a rename, it never replaces a file
             except OSError:  # it exists by now, or this file system has no hard links

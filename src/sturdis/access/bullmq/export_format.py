@@ -1,4 +1,4 @@
-"""The lines of an export file, and how each is validated; docs/export.md#the-file."""
+"""Defines and validates the records of an export file. See docs/export.md#the-file."""
 
 import json
 import re
@@ -29,7 +29,7 @@ STAYS_IN_QUEUE = ("promote", "retry")
 """Reasons for an export after which the jobs are still in their queue, and will run."""
 
 ORPHANED = "orphaned"
-"""The state of a job that no list or sorted set of its queue names."""
+"""State of a job that is not in any of its queue's lists or sorted sets."""
 
 FIX = "fix"
 """The `kind` of a `FixLine`. A `KeptLine` with state `fix ACTION` lists unapplied fixes."""
@@ -44,7 +44,7 @@ LISTED = tuple(state.name for state in STATES if state.count == "LLEN")
 SCORED = tuple(state.name for state in STATES if state.count == "ZCARD")
 
 LINE_LIMIT = 8 << 30
-"""Longest line in bytes. Redis accepts a command of 1 GiB, and JSON may need 6 bytes for each."""
+"""Redis accepts commands of up to 1 GiB, and JSON escaping can expand each byte to six."""
 
 _SCORE = re.compile(r"-?(\d{1,30}(\.\d{1,30})?([eE][-+]?\d{1,2})?|inf)", re.ASCII)
 
@@ -58,11 +58,11 @@ Doubt = Literal["", "may_have_run", "removed", "reused", "vanished"]
 
 
 class Source(Struct, frozen=True):
-    """Where a file's jobs were read."""
+    """The server and database that the jobs were exported from."""
 
     server: str = ""
     db: Natural | None = None
-    """The database of lines that name none; None if unknown."""
+    """Default database for lines that do not specify one, or None if unknown."""
 
 
 class Header(Struct, kw_only=True):
@@ -91,7 +91,7 @@ class End(Struct, kw_only=True):
 
 
 class QueuePart(Struct, kw_only=True, omit_defaults=True, gc=False):
-    """The fields of every line about a queue."""
+    """Base class for export lines that belong to a queue."""
 
     format: int | None = None
     kind: str = "job"
@@ -113,7 +113,7 @@ class QueueLine(QueuePart, kw_only=True):
     is_paused: bool
     last_id: Natural
     must_pause: bool = False
-    """Whether a loss has taken its pause, so that a restore pauses it even if it is in use."""
+    """Whether the paused state was lost, so a restore must pause the queue even if in use."""
 
 
 class SchedulerLine(QueuePart, kw_only=True):
@@ -143,9 +143,9 @@ class JobLine(QueuePart, kw_only=True):
     id: str
     fields: Mapping[str, str]
     place: str
-    """Its score, or in a list the id of the job ahead of it."""
+    """The job's score in a sorted set, or the ID of the job ahead of it in a list."""
     rank: Natural = 0
-    """In a list, its position from 1 on: a parent is written after the jobs behind it."""
+    """1-based list position, needed because parent jobs are written out of order."""
     release: Natural | None = None
     major: Natural | None = None
     """Replaces `release` in version 2."""
@@ -158,9 +158,9 @@ class JobLine(QueuePart, kw_only=True):
     expiries: Sequence[str] = ()
     """The suffixes of its keys that expire, each followed by a Unix time in ms."""
     doubt: Doubt = ""
-    """In an accident's file, the reason to doubt that the job should be restored."""
+    """In a bulk deletion file, the reason why restoring the job may be unsafe."""
     is_untraced: bool = False
-    """In an accident's file, whether it may have survived a rollback and run without an event."""
+    """In a bulk deletion file, whether the job may have survived a rollback and run unrecorded."""
 
 
 class KeptLine(QueuePart, kw_only=True):
@@ -182,7 +182,7 @@ class SavedKey(Struct, frozen=True, omit_defaults=True):
 
 
 class FixLine(QueuePart, kw_only=True):
-    """A change by `queues repair`, with what undo.lua needs."""
+    """A change made by `queues repair`, with the data that undo.lua needs to revert it."""
 
     action: str
     id: str
@@ -221,7 +221,7 @@ _JOB_DECODER = msgspec.json.Decoder(JobLine)
 
 
 class BadLineError(ValueError):
-    """A line cannot be restored; the text is the cause."""
+    """Raised when an export line is invalid and cannot be restored."""
 
 
 def encode(line: object) -> bytes:
@@ -285,7 +285,7 @@ def _decode(content: bytes, kind: type[_L]) -> _L:
 
 
 def _defect(line: Line) -> str:
-    """Return why a line cannot be written to a server; empty if it can."""
+    """Return the reason a line cannot be restored, or an empty string if it is valid."""
     match line:
         case JobLine():
             return _job_defect(line) or _parts_defect(line)

@@ -11,7 +11,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import count, text
 
 MAX_JOBS = 10_000
-"""Failed jobs of a queue that are grouped, the newest."""
+"""Maximum number of recent failed jobs to group per queue."""
 
 PAGE = 500
 
@@ -39,5 +39,5 @@ def _failed(job: reader.Job, score: bytes, now_ms: int) -> FailedJob:
 
 
 def error_of(job: reader.Job) -> str:
-    """Return the error of a job's last failed attempt; empty: it has none."""
+    """Return the error from a job's last failed attempt, or an empty string."""
     return text(job.fields.get(b"failedReason", b""))

@@ -11,7 +11,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, Reply, strings
 
 PAGE = 100
-"""Children that one command lists, and one round trip reads."""
+"""Number of child jobs to read per round trip."""
 
 PARENTS_AT_ONCE = 25
 
@@ -22,7 +22,7 @@ class DeadEnd(NamedTuple):
     parent: bytes
     """The parent's job id."""
     child: bytes
-    """The child's key; empty: no child is pending."""
+    """The child's key, or empty if no child is pending."""
     kind: Kind
 
 
@@ -105,7 +105,7 @@ def _restored_as_failed(
 
 
 def _failed_scores(job: bytes) -> Iterator[Command]:
-    """Yield a read for each queue that a job's key can belong to: prefixes and ids have colons."""
+    """Yield a ZSCORE for each way to split a job key, as prefixes and IDs may contain colons."""
     parts = job.split(b":")
     for at in range(2, len(parts)):
         yield "ZSCORE", b":".join((*parts[:at], b"failed")), b":".join(parts[at:])
@@ -121,7 +121,7 @@ def _awaited(queue: Queue, parent: bytes) -> bytes:
 
 
 def count_stuck_parents(link: Connection, queue: Queue, most: int = 200) -> int:
-    """Return how many of the `most` oldest parents are stuck, by up to 100 children of each.
+    """Count the stuck parents among the oldest `most`, checking up to 100 children each.
 
     Raises:
         RefusedError: The user may not read the parents.

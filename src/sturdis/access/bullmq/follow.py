@@ -26,12 +26,12 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import Command, ErrorReply, Reply, array, count
 
 EVENTS_AT_ONCE = 10_000
-"""Most events of one read, of all queues together, unless there are hundreds of busy queues."""
+"""Event limit per read across all queues. May be exceeded with hundreds of busy queues."""
 
 MIN_EVENTS_OF_QUEUE = 50
 
 MESSAGE_BYTES = 768 << 10
-"""The allowance for unread messages of Bull. They hold return values and errors."""
+"""Memory reserved for unread Bull messages, which include return values and errors."""
 
 Gap = events.Break | Literal["unsubscribed"]
 
@@ -52,9 +52,9 @@ class Batch(Struct, frozen=True):
 class Follower(AbstractContextManager["Follower"]):
     """Keeps a cursor in the events of each queue, across reconnections.
 
-    For Bull it holds a subscription on each master, which the server ends if nobody reads it for
-    long. Its methods raise `TargetError` if the server does not answer, and `RefusedError`. A read
-    that fails moves no position in a stream.
+    For Bull queues, it holds a subscription on each master, which the server drops if it goes
+    unread for too long. Methods raise `TargetError` if the server does not respond, and
+    `RefusedError` if it rejects a command. A failed read does not advance any cursor.
 
     Args:
         by_slot: Whether it is given single nodes of a Redis Cluster as its masters.
@@ -66,13 +66,15 @@ class Follower(AbstractContextManager["Follower"]):
         """The id of the last event read from each stream; empty if the stream had none."""
         self._unverified: set[Queue] = set()
         self.emptied: set[Queue] = set()
-        """The streams that were trimmed to nothing. Only `verify` shows their later events."""
+        """Streams that were fully trimmed. Their later events are only detected after `verify`."""
         self._published: dict[Queue, str | None] = {}
         """The Bull queues, each with the address of its Pub/Sub connection, or None."""
         self.refused: dict[Queue, str] = {}
-        """Why the user may not subscribe to a queue of Bull. The others are followed anyway."""
+        """The error for each Bull queue whose subscription was denied. Other queues are unaffected.
+        """
         self.unread: dict[Queue, str] = {}
-        """Why the last read left out a queue: for lack of memory or of permissions."""
+        """The reason each queue was skipped in the last read (low memory or missing permissions).
+        """
         self._interrupted: set[Queue] = set()
         self._subscriptions: dict[str, Subscription] = {}
 
@@ -92,7 +94,7 @@ class Follower(AbstractContextManager["Follower"]):
         self._unverified.add(queue)
 
     def subscribe(self, queue: Queue) -> None:
-        """Follow a queue of Bull from the next read on."""
+        """Subscribe to a Bull queue, starting with the next read."""
         self.cursors.pop(queue, None)
         self._published.setdefault(queue, None)
 
@@ -110,7 +112,7 @@ class Follower(AbstractContextManager["Follower"]):
         self._unverified.update(self.cursors if names is None else names)
 
     def has_messages(self) -> bool:
-        """Return whether Bull has published since the last read. That takes no command."""
+        """Return whether any Bull messages are pending, without sending a command."""
         with selectors.DefaultSelector() as selector:
             for link in self.subscriptions:
                 selector.register(link, selectors.EVENT_READ)
@@ -136,7 +138,7 @@ class Follower(AbstractContextManager["Follower"]):
         return [*batches, *published]
 
     def groups(self, names: Iterable[Queue]) -> list[list[Queue]]:
-        """Split the queues of one database into those that one XREAD can name."""
+        """Split a database's queues into groups that can each be read with a single XREAD."""
         by_slot: dict[int, list[Queue]] = defaultdict(list)
         for queue in names:
             by_slot[slots.slot_of(queue.key("events")) if self._by_slot else 0].append(queue)
@@ -195,7 +197,8 @@ class Follower(AbstractContextManager["Follower"]):
                 one_by_one += ([queue] for queue in group)
             elif reply is budget.NO_ROOM:
                 entries[group[0]] = reply
-            elif "permissions to access" in reply.text:  # of this key, not of the command
+            # Access is denied to the key, not the command.
+            elif "permissions to access" in reply.text:
                 self.unread[group[0]] = f"the server rejected XREAD: {reply.text}"
             elif not reply.text.startswith("WRONGTYPE"):
                 raise RefusedError(f"the server rejected XREAD: {reply.text}")
@@ -285,7 +288,7 @@ class Follower(AbstractContextManager["Follower"]):
 
 
 def _is_too_short_to_trim(link: Link, queue: Queue, extent: events.Extent) -> bool:
-    """Return whether a stream is below its limit, where the server does not count its entries."""
+    """Return whether a stream is below its length limit, on servers without `entries-added`."""
     if extent.added is not None:
         return False
     reads = [("XLEN", queue.key("events")), ("HGET", queue.key("meta"), "opts.maxLenEvents")]
@@ -300,12 +303,12 @@ def xread(names: Sequence[Queue], cursors: Mapping[Queue, str], *options: str | 
 
 
 def may_subscribe(link: Link) -> bool:
-    """Return whether the server has room for Bull's messages, which cannot be measured first."""
+    """Return whether the server has enough free memory for Bull messages of unknown size."""
     return budget.room(link).item >= MESSAGE_BYTES
 
 
 class Subscription:
-    """A connection that listens to the channels of some queues of Bull."""
+    """A Pub/Sub connection subscribed to the channels of one or more Bull queues."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
@@ -315,7 +318,7 @@ class Subscription:
         self._last_id = (0, 0)
 
     def add(self, queue: Queue) -> None:
-        """Listen to a queue too; raise `RefusedError` if the user may not."""
+        """Subscribe to a queue, raising `RefusedError` if permission is denied."""
         pattern = re.sub(rb"([*?\[\]\\])", rb"\\\1", queue.key(b"")) + b"*"
         if queue in self._queues[pattern]:
             return

@@ -1,4 +1,4 @@
-"""A glance: a cheap re-read of known queues, with about five commands for each.
+"""Refreshes the snapshots of known queues cheaply, with about five commands per queue.
 
 Most keys of a queue do not exist most of the time, and one EXISTS shows that for all of them.
 """
@@ -13,10 +13,10 @@ from sturdis.model.bullmq.queues import Queue, QueueSnapshot
 from sturdis.model.replies import Command, Reply
 
 AT_ONCE = 100
-"""Queues whose commands and replies are in memory together."""
+"""Number of queues per batch, which limits the commands and replies held in memory."""
 
 KEPT_IN_USE = 5
-"""For how many glances a key that has vanished is still read directly; `wait` comes and goes."""
+"""How many times a missing key is still read directly, since `wait` often reappears."""
 
 _REPLY_FOR_MISSING_KEY: Mapping[object, Reply] = {
     "GET": None, "HMGET": None, "LRANGE": (), "ZRANGE": (), "LLEN": 0, "XLEN": 0, "ZCARD": 0,

@@ -13,11 +13,11 @@ KEY = "sturdis:removed"
 """Suffix of the hash that `queue.lua` writes; its field `format` has the version."""
 
 REMEMBERED_SECONDS = 30 * 86_400
-"""As in `queue.lua`."""
+"""Must match the expiry in `queue.lua`."""
 
 
 def require_readable(link: Link, queue: Queue) -> None:
-    """Refuse a record of a newer format, before a script reads or writes it.
+    """Check that the record's format is supported before a script accesses it.
 
     Args:
         link: The connection, with the queue's database selected.
@@ -46,16 +46,16 @@ def marks_of_file(link: Link, queue: Queue, file: str) -> dict[bytes, bytes]:
 
 
 def note_file(link: Link, queue: Queue, file: str) -> None:
-    """Record that a file of a backup was restored, since finished jobs get no mark of their own.
+    """Record that a backup file was restored, since finished jobs are not marked individually.
 
-    If the server refuses, that only means that `restore` offers the file again.
+    Errors are ignored, since the only consequence is that `restore` offers the file again.
     """
     key = queue.key(KEY)
     link.call_all([("HSET", key, f"from@{file}", "backup"), ("EXPIRE", key, REMEMBERED_SECONDS)])
 
 
 def note_replaced(link: Link, queue: Queue, jobs: Iterable[tuple[str, str, str]]) -> None:
-    """Record that newer jobs do the work of lost ones, each given by ID, timestamp and file.
+    """Mark lost jobs, given as (ID, timestamp, file), as replaced by newer jobs.
 
     Raises:
         RefusedError: The user may not write it.
@@ -67,5 +67,5 @@ def note_replaced(link: Link, queue: Queue, jobs: Iterable[tuple[str, str, str]]
 
 
 def has_file(link: Link, queue: Queue, file: str) -> bool:
-    """Return whether `note_file` has recorded a file; errors as for `marks_of_file`."""
+    """Return whether `note_file` has recorded a file. Raises like `marks_of_file`."""
     return ask(link, [("HEXISTS", queue.key(KEY), f"from@{file}")]) == [1]

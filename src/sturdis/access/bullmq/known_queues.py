@@ -1,7 +1,7 @@
 """Caches a target's queues between searches, so that a repeated search has a fixed cost.
 
-Only the first search scans all keys. Later ones are mostly glances, which re-read the known queues
-and scan one slice of the keys; docs/decisions/monitoring.md#rounds.
+Only the first search scans all keys. Later ones are mostly quick scans, which re-read the known
+queues and scan one slice of the keys. See docs/decisions/monitoring.md#rounds.
 
 A round is one periodic check of the server. A survey is a round that also samples keys and reads
 every queue in full.
@@ -21,16 +21,16 @@ from sturdis.model.facts import KeySample, Neighbour, NotVisible, Unseen
 from sturdis.model.replies import strings
 
 SAMPLE = 200
-"""Keys of a database that a repeated search samples."""
+"""Number of keys sampled per database in a repeated search."""
 
 SLICE = 10_000
-"""Keys of a database that a repeated search walks over; the next one continues after them."""
+"""Number of keys scanned per database in a repeated search. The next one resumes from there."""
 
 GLANCE_STEP = 5_000
-"""COUNT of each SCAN in a glance. As the only search of its round, a glance scans two slices."""
+"""SCAN COUNT for a quick scan, which runs only once per check and so covers two slices."""
 
 RETRY_GLANCES = 10
-"""Number of glances after which a name that turned out not to be a queue is checked again."""
+"""Number of quick scans after which a rejected queue name is checked again."""
 
 
 @dataclass
@@ -43,15 +43,15 @@ class _Database:
 
 
 class KnownOnNode:
-    """The queues that earlier searches found on one master, and what the last survey measured."""
+    """Cache of one master's known queues and the measurements from the last full scan."""
 
     def __init__(self, *, is_node: bool = False) -> None:
         self._databases: dict[int | None, _Database] = {}
         self._is_node, self._glances, self._glanced = is_node, Glances(), 0
         self.is_complete = False
-        """Whether the last survey has found and read all queues, so that a glance is enough."""
+        """Whether the last full scan read all queues, so that a quick scan is sufficient."""
         self.latest: tuple[FoundQueues, ...] | None = None
-        """The cached result of this round's glance; None if it has not run yet."""
+        """Cached result of the current check's quick scan, or None if it has not run yet."""
         self.settings: tuple[str, ...] = ()
         """Names of the settings that the server has returned from CONFIG GET."""
         self.takes_many_settings = True
@@ -124,7 +124,7 @@ class KnownOnNode:
         )
 
     def remember(self, databases: Iterable[FoundQueues]) -> None:
-        """Keep the names that proved to be queues, and forget the others."""
+        """Replace the cached names with the queues that the search confirmed."""
         for database in databases:
             known = self._databases.setdefault(database.db, _Database())
             known.queues = {snapshot.queue for snapshot in database.queues} | database.left_out
@@ -158,10 +158,10 @@ class KnownQueues:
         self._nodes: dict[str, KnownOnNode] = {}
         self._by_address: dict[str, KnownOnNode] = {}
         self.is_survey = True
-        """Whether the searches of this round sample keys and read each queue anew."""
+        """Whether the current check samples keys and re-reads every queue in full."""
 
     def begin_round(self, *, is_survey: bool) -> None:
-        """Drop the last round's cached snapshots; before a survey, also the cached settings."""
+        """Clear the cached snapshots, and also the cached settings before a full scan."""
         self.is_survey = is_survey
         if is_survey:
             self._by_address.clear()

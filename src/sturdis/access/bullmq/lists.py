@@ -1,4 +1,4 @@
-"""Reads the ids in a state of a queue in pages, while producers and workers change it."""
+"""Pages through the job IDs in a queue state while it is being modified concurrently."""
 
 from collections import deque
 from collections.abc import Container, Iterator, Mapping, Sequence
@@ -23,25 +23,25 @@ WATCHED = 200
 """The page size of a `ListWatch`, not counting the overlap with the previous page."""
 
 MOST_SEARCHES = 10
-"""How often a walk may search from the head for its lost position before it gives up."""
+"""Maximum number of times a scan searches from the head after losing its position."""
 
 MOST_WALKS = 5
-"""How many walks `places` tries before it gives up."""
+"""Number of times `places` tries to scan a list before giving up."""
 
 WINDOW = 4_000
-"""Most entries that a `ListCursor` reads at once."""
+"""Maximum number of entries that a `ListCursor` reads at once."""
 
 SMALLEST_WINDOW = 500
-"""The fewest entries that a `ListCursor` reads at once, when nearly all are wanted."""
+"""Minimum number of entries that a `ListCursor` reads, used when nearly all match."""
 
 WINDOW_OVERLAP = 32
-"""Entries that are read again, to see that none was skipped."""
+"""Number of entries re-read to verify that none were skipped."""
 
 
 def places(link: Link, queue: Queue, state: str, at_once: int) -> Iterator[Mapping[bytes, bytes]]:
-    """Yield pages that map a state's job ids to their places. An id may appear twice.
+    """Yield pages that map a state's job IDs to their positions. An ID may appear twice.
 
-    A place is a score, or in a list the id of the job ahead.
+    A position is the score in a sorted set, or the ID of the job ahead in a list.
 
     Raises:
         RefusedError: The user may not read the state.
@@ -87,7 +87,7 @@ def without_markers(link: Link, queue: Queue, entries: Sequence[bytes]) -> list[
 
 
 def _ids(link: Link, queue: Queue, walk: "ListWalk") -> Iterator[bytes]:
-    """Yield a list's job ids, then an empty id as the place of the job at the tail."""
+    """Yield a list's job IDs, followed by an empty ID that marks the tail."""
     for page in walk:
         yield from without_markers(link, queue, page)
     if walk.is_complete:
@@ -200,7 +200,7 @@ class ListCursor:
         return {window[index]: start + index for index in matches}
 
     def advance(self, removed: Container[bytes]) -> None:
-        """Move past the window that was read last, of which some entries were removed."""
+        """Advance past the last window read, accounting for the `removed` entries."""
         remaining = [entry for entry in self._window if entry not in removed]
         self._passed.extend(remaining)
         self._offset = self._start + len(remaining)
@@ -220,7 +220,7 @@ class ListWatch:
         self._seen: set[bytes] = set()
 
     def seen(self) -> set[bytes]:
-        """Read what is new in the lists, and return the wanted ids that were ever seen."""
+        """Read new list entries and return all tracked IDs seen so far."""
         for (key, is_head), before in [*self._ends.items()]:
             for number, page in enumerate(self._pages(key, is_head=is_head)):
                 if not number:

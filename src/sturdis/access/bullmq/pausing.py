@@ -45,7 +45,7 @@ def is_paused_by_restore(queue: QueueSnapshot) -> bool:
 
 
 def commands(queue: QueueSnapshot, note: Pause) -> Iterator[tuple[bytes, ...]]:
-    """Yield the commands of `pause`, for a restored server that is fed without replies.
+    """Yield the commands that pause a queue, for piping into a restored server.
 
     An unknown release is paused as by BullMQ 5: BullMQ 6 resumes jobs from the list `paused` too,
     while earlier ones would overwrite jobs in `wait`.

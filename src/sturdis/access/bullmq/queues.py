@@ -34,17 +34,17 @@ MOST_TRIED = 1_000
 
 
 class FoundNames(NamedTuple):
-    """The possible queues of a database, and a sample of its keys."""
+    """Candidate queue names found in a database, with a sample of its keys."""
 
     names: tuple[Queue, ...]
-    """In the order of prefix and name."""
+    """Sorted by prefix, then by name."""
     sample: tuple[bytes, ...]
     total: int
     """Keys in the database."""
     searched: int
     """Number of keys searched before the time limit."""
     guessed: frozenset[Queue] = frozenset()
-    """Names that only a sampled key suggests; most are another program's."""
+    """Names inferred only from sampled keys. Most belong to other applications."""
 
 
 class FoundQueues(Struct, frozen=True):
@@ -53,7 +53,7 @@ class FoundQueues(Struct, frozen=True):
     db: int | None
     """The database's number; None for the connection's own database."""
     queues: tuple[QueueSnapshot, ...]
-    """In the order of their names."""
+    """Sorted by name."""
     sample: tuple[bytes, ...]
     """Keys in the order of SCAN, which is practically random."""
     total: int
@@ -70,7 +70,7 @@ class FoundQueues(Struct, frozen=True):
 
 
 def named_queues(link: Connection, db: int | None = None) -> Iterator[set[Queue]]:
-    """Walk over all keys, and yield the possible queues that each step finds.
+    """Scan all keys and yield the candidate queues from each batch.
 
     Raises:
         RefusedError: The user may not run a command; so do the other functions here.
@@ -169,7 +169,7 @@ def _without_signs(link: Connection, snapshots: Sequence[QueueSnapshot]) -> list
     checked = ask(link, (("GET", snapshot.queue.key("stalled-check")) for snapshot in snapshots))
     unsure = []
     for snapshot, check in zip(snapshots, checked, strict=True):
-        # Under `bull:mails:de`, such keys are those of deduplication ids of `bull:mails`.
+        # Keys under `bull:mails:de` are deduplication IDs belonging to `bull:mails`.
         is_deduplication = "de" in snapshot.queue.base.split(":")[2:]
         if is_deduplication or not (snapshot.is_idle_bull or isinstance(check, bytes)):
             unsure.append(snapshot.queue)
@@ -183,11 +183,11 @@ def _with_current_note(link: Connection, snapshot: QueueSnapshot) -> QueueSnapsh
 
 
 EVENTS_A_STEP, EVENT_STEPS = 500, 40
-"""How many events are searched for the end of a pause: twice as many as BullMQ keeps by default."""
+"""Limits the search for a resume event to twice BullMQ's default stream length."""
 
 
 def has_pause_ended(link: Connection, queue: Queue, note: Reply) -> bool:
-    """Return whether a queue was resumed after a pause note was written, as far as events tell.
+    """Return whether the events show that a queue was resumed after its pause note.
 
     BullMQ's own `resume` leaves the note, which would then seem to explain a later pause.
     """
@@ -225,7 +225,7 @@ def _reading(name: Queue, last: int) -> list[Command]:
 
 
 class WorkerConnection(NamedTuple):
-    """A possible worker: a named connection, or one that blocks for jobs unnamed, as in Bull 3."""
+    """A connection that may be a worker because it is named or, in Bull 3, blocks on jobs."""
 
     name: str
     """The connection name up to BullMQ's `:w:` suffix; empty if it has no name."""
@@ -238,7 +238,7 @@ class WorkerConnection(NamedTuple):
 
 
 def workers(link: Connection) -> list[WorkerConnection]:
-    """Return the connections of workers, and others that have a name."""
+    """Return worker connections and any other named connections."""
     (clients,) = ask(link, [("CLIENT", "LIST")])
     connections = [parts(line, between=" ") for line in text(clients).splitlines()]
     # A Python worker gives its name to the connections for its scripts too.

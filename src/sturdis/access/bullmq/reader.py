@@ -25,13 +25,13 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 BATCH = 250
-"""Jobs that are read together: other clients wait about 1 ms."""
+"""Number of jobs read per batch. This blocks other clients for about 1 ms."""
 
 READ_BYTES = 1 << 20
-"""The most bytes of jobs read at once, unless a single job has more: other clients wait."""
+"""Size limit per read, to avoid blocking other clients. A single job may exceed it."""
 
 PAGE = 500
-"""Entries of a log or of a parent's children that one command reads."""
+"""Number of log lines or child entries read per command."""
 
 PAGES_AT_ONCE = 25
 
@@ -58,16 +58,16 @@ class Job(Struct, frozen=True):
     more: Mapping[str, Sequence[bytes]] = {}
     """The contents of its extra keys, by the names in `MORE`."""
     place: bytes = b""
-    """Where it is in its state: its score, or in a list the id of the job ahead of it."""
+    """The job's score in a sorted set, or the ID of the job ahead of it in a list."""
 
     @property
     def is_genuine(self) -> bool:
-        """Whether this really is a job: a state may name `meta`, or another program's key."""
+        """Whether this is a real job. A state can also refer to `meta` or an unrelated key."""
         return b"timestamp" in self.fields and self.id != b"meta"
 
 
 class ReadJob(Struct, gc=False):
-    """A job with its state at one moment, as text for an export."""
+    """A snapshot of a job and its state, decoded to text for export."""
 
     id: bytes
     fields: dict[str, str]
@@ -77,13 +77,13 @@ class ReadJob(Struct, gc=False):
     """The sorted set that holds it; empty if it is in a list, or in no state."""
     score: str = ""
     has_moved: bool = False
-    """Whether it was seen to change its state, so that it is no orphan."""
+    """Whether the job changed state during the read, which proves it is not orphaned."""
     base: bytes = b""
-    """`PREFIX:QUEUE:`, while it is read."""
+    """The `PREFIX:QUEUE:` key prefix, used while reading the job."""
 
     @property
     def key(self) -> bytes:
-        """The key of its hash."""
+        """The Redis key of the job's hash."""
         return self.base + self.id
 
 
@@ -135,7 +135,7 @@ def skipping_large(
     skipped: Callable[[bytes], object] = lambda _job: None,
     id_of: Callable[[_Job], bytes] = attrgetter("id"),
 ) -> Iterator[list[_Job]]:
-    """Yield what a reader yields, except for the jobs that the server has no room to send."""
+    """Yield batches of jobs, skipping any job too large for the server's free memory."""
     last = None
     try:
         for jobs in read_batches(ids):
@@ -210,7 +210,10 @@ def read_jobs(link: Link, queue: Queue, ids: Sequence[bytes]) -> Iterator[list[R
 def _size_batches(
     link: Link, ids: Sequence[bytes], key_of: Callable[[bytes], bytes], names: Sequence[bytes] = ()
 ) -> Iterator[list[bytes]]:
-    """Split ids into batches that the server has room for; raise `NoRoomError` at a larger job."""
+    """Split IDs into batches that fit in server memory.
+
+    Raises `NoRoomError` if a single job is too large.
+    """
     verb = "HMGET" if names else "HGETALL"
     for start in range(0, len(ids), PAGE):
         page = ids[start : start + PAGE]
@@ -300,7 +303,10 @@ def to_fields(reply: Reply) -> dict[str, str]:
 
 
 def _add_parts(link: Link, groups: Sequence[Sequence[ReadJob]]) -> None:
-    """Add logs and children. `dependencies` is read first, so no child is missed as it ends."""
+    """Add logs and children to the jobs.
+
+    `dependencies` is read first so that a child finishing concurrently is not missed.
+    """
     for names in (("dependencies",), ("logs", *layout.ENDED_CHILDREN)):
         searches = [(name, group) for name in names for group in groups]
         counts = ask(link, [_exists(group, [name]) for name, group in searches])
@@ -344,7 +350,7 @@ def _add_deduplication(link: Link, jobs: Sequence[ReadJob]) -> None:
 
 
 def _add_expiries(link: Link, queue: Queue, jobs: Sequence[ReadJob]) -> None:
-    """Add when keys of the jobs expire. BullMQ sets no expiry, but some applications do."""
+    """Add the expiry times of job keys. BullMQ sets none, but some applications do."""
     keys = [
         (job, suffix)
         for job in jobs
@@ -373,7 +379,7 @@ def read_keys(link: Link, kind: RedisType, keys: Sequence[bytes]) -> Iterator[li
             else:
                 pages = _pages(link, kind, key, checked(command, first))
             values = [*map(to_text, chain.from_iterable(pages))]
-            if kind == "set":  # SSCAN and its like may repeat entries
+            if kind == "set":  # the SCAN commands may return duplicates
                 values = [*dict.fromkeys(values)]
             elif kind != "list":
                 values = [*chain(*dict(zip(values[::2], values[1::2], strict=True)).items())]
@@ -418,6 +424,6 @@ def _pages(link: Link, kind: RedisType, key: bytes, reply: Reply) -> Iterator[Se
 
 
 def scan_members(link: Link, key: bytes) -> Iterator[Sequence[bytes]]:
-    """Yield the members of a sorted set in pages, some perhaps twice."""
+    """Yield the members of a sorted set in pages, possibly with duplicates."""
     (first,) = ask(link, [_page("zset", key, 0)])
     return (page[::2] for page in _pages(link, "zset", key, first))

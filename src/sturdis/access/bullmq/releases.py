@@ -38,7 +38,7 @@ def release_for_pausing(link: Link, queue: Queue, asked: int | None = None) -> i
 
 
 def _releases(link: Link, queue: Queue) -> tuple[QueueSnapshot, tuple[int, ...]]:
-    """Return a queue with the major releases whose scripts may be working on it."""
+    """Return a queue's snapshot and the BullMQ major versions that may be using it."""
     snapshot = existing(link, queue)
     if snapshot.major > NEWEST:
         raise UsageError(

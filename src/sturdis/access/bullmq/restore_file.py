@@ -37,7 +37,7 @@ _L = TypeVar("_L")
 CHUNK = 1 << 20
 
 CAUSES_KEPT = 100
-"""The most bad lines whose causes are recorded."""
+"""Maximum number of invalid lines for which the error is recorded."""
 
 PRIORITY_UNIT = 1 << 32
 """Scores in `prioritized` are the priority times this, plus the counter `pc`."""
@@ -203,7 +203,7 @@ def _raise_last_id(saved: Saved, queue: Queue, job_id: str) -> None:
 
 
 class _Exports:
-    """Checks each whole export in a file against its last line; `cat` may have joined several."""
+    """Checks each full export against its footer. A file may hold several concatenated exports."""
 
     def __init__(self) -> None:
         self.ends: dict[str, End] = {}
@@ -251,7 +251,7 @@ def opened(path: Path) -> Iterator[BinaryIO]:
 
 
 def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
-    """Yield the valid lines about queues with their offsets; errors as for `read`."""
+    """Yield each valid queue line with its offset. Raises the same errors as `read`."""
     with opened(path) as file:
         for offset, content in _raw_lines(file):
             try:
@@ -263,7 +263,7 @@ def lines(path: Path) -> Iterator[tuple[int, QueuePart]]:
 
 
 def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
-    """Return a job that `lines` has yielded.
+    """Read the job at an offset returned by `lines`.
 
     Raises:
         UsageError: `usage`: the file has changed since.
@@ -272,7 +272,7 @@ def job_at(file: BinaryIO, offset: int, path: Path) -> JobLine:
 
 
 def line_at(file: BinaryIO, offset: int, path: Path, kind: type[_L]) -> _L:
-    """Return a line that `lines` has yielded; errors as for `job_at`."""
+    """Read the line at an offset returned by `lines`. Raises like `job_at`."""
     file.seek(offset)
     try:
         if isinstance(line := _decode(file.readline(), path), kind):
@@ -289,7 +289,7 @@ def _decode(content: bytes | BadLineError, path: Path) -> Line | None:
 
 
 def _raw_lines(file: BinaryIO) -> Iterator[tuple[int, bytes | BadLineError]]:
-    """Yield each line with its offset. A long one is measured before it is held in memory."""
+    """Yield each line with its offset, checking the size of long lines before loading them."""
     offset = 0
     while start := file.readline(CHUNK):
         size, chunk = len(start), start

@@ -1,6 +1,6 @@
 """Decides whether and how a lost job is restored. Every kind of backup uses these rules.
 
-A job's fate is that decision: either it is restored, or the fate names the reason why not.
+A `Fate` is the result: either the job is restored, or the value gives the reason it is not.
 
 The invariant: a job that is known to have run, or to have been running, does not run again unless
 the user asks for it. The exception is a scheduler's next job, without which the scheduler stops.
@@ -29,20 +29,20 @@ Fate = Literal[
     "restored_before",  # was restored before, and may have run since
     "removed",  # was removed by the application
     "vanished",  # disappeared while nothing was recorded, and may have run
-    "later",  # was deleted by another accident than the one that is undone
+    "later",  # was lost in a different bulk deletion
     "reused",  # the application has added the same work again
 ]
 
 RESTORED = ("lost", "unknown", "interrupted")
-"""The fates of the jobs that are restored."""
+"""The decisions that cause a job to be restored."""
 
 
 _OF_HELD_JOB = {"name": "name", "data": "data", "opts": "opts", "pk": "parentKey", "pd": "parent"}
-"""The fields in which BullMQ stores a job that it holds back, and their names in a job's hash."""
+"""Maps the fields of a job deferred by BullMQ to their names in a job hash."""
 
 
 class Policy(Struct, frozen=True):
-    """The user's choices about doubtful jobs."""
+    """Options for jobs that may not be safe to restore."""
 
     removed: bool = False
     """Also restore jobs and schedulers that the application removed one by one."""
@@ -53,10 +53,10 @@ class Policy(Struct, frozen=True):
 
 
 class Knowledge(Struct, frozen=True, gc=False):
-    """What a backup knows about a job that is missing from the server."""
+    """Information from a backup about a job that is missing from the server."""
 
     explained: Fate | None = None
-    """The job's fate, if something other than the accident explains its absence."""
+    """The reason the job is missing, if it is not the bulk deletion."""
     is_added_again: bool = False
     """Whether a later job has had its custom id, or its deduplication id."""
     was_running: bool = False
@@ -99,7 +99,7 @@ def names_its_work(job: str) -> bool:
 
 
 def returning(job: JobLine, fate: Fate, time_ms: int) -> JobLine:
-    """Return the line that restores a job lost at `time_ms`, adjusted for its fate."""
+    """Return the line that restores a job lost at `time_ms`, adjusted according to `fate`."""
     if fate == "interrupted":
         job = as_failed(job, INTERRUPTED, time_ms)
     # A deduplication key without an expiry is released when its job finishes.

@@ -18,7 +18,6 @@ GRACE_MS = 10_000
 """Milliseconds past its due time before a scheduler can count as dead."""
 
 EVENTS = 500
-"""Events in a page."""
 
 ENDS = 1_000
 """Entries at each end of a list that are searched for a scheduler's job."""
@@ -28,7 +27,7 @@ _JOB_FIELDS = ("timestamp", "delay", "processedOn", "finishedOn", "opts", "data"
 
 
 class Runs:
-    """Shows from a queue's latest events which scheduled jobs were fetched. Reads lazily."""
+    """Lazily reads a queue's latest events to determine which scheduled jobs have started."""
 
     def __init__(self, link: Connection, queue: Queue, pages: int = 2) -> None:
         self._link, self._queue, self._depth = link, queue, pages * EVENTS
@@ -105,7 +104,7 @@ def read_jobs(link: Connection, queue: Queue, ids: Sequence[bytes]) -> list[Sche
 
 
 def to_job(job: bytes, reply: Reply) -> ScheduledJob | None:
-    """Return the job in a reply to HMGET; None: there is none."""
+    """Parse an HMGET reply into a job, or return None if the job does not exist."""
     if not isinstance(reply, tuple) or reply[0] is None:
         return None
     added, delay, started, finished, options, data = reply
@@ -127,7 +126,7 @@ def due_times(link: Connection, queue: Queue, names: Sequence[bytes]) -> dict[by
 
 
 def count_dead(link: Connection, queue: Queue, now_ms: int, most: int = 200) -> int:
-    """Return how many of the `most` latest overdue schedulers have no next job.
+    """Count the overdue schedulers that have no next job, checking the latest `most`.
 
     Raises:
         RefusedError: The user may not read them.

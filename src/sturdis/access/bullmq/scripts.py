@@ -59,7 +59,7 @@ REMEDIES = {
     "TRYAGAIN": "try again after the queue's hash slot has moved to its new master",
     "WRONGTYPE": "run TYPE on the queue's keys to find the key that another program overwrote",
 }
-"""What to do about an error reply, by its first word."""
+"""Advice for each error reply, keyed by its first word."""
 
 
 def run(link: Link, name: Name, queue: Queue, release: int, *arguments: str | bytes | int) -> Reply:

@@ -1,4 +1,4 @@
-"""Searches all databases and masters of a server for queues, and says how much it covered.
+"""Searches all databases and masters for queues, and reports the search coverage.
 
 A sample of keys shows every queue with many jobs. Then SCAN walks over all keys while there is
 time. If it does not reach the end, the names of workers' connections add the queues in use.
@@ -34,20 +34,20 @@ MOST_KEYS_A_STEP = 10_000
 """Upper limit of SCAN's COUNT. Such a call blocks about 4 ms, below the default slow log."""
 
 KEYS_A_SECOND = 2_000_000
-"""About how fast a server scans with a pattern."""
+"""Approximate throughput of SCAN with a MATCH pattern."""
 
 DATABASES_AT_ONCE = 16
-"""Databases that share one round trip."""
+"""Number of databases scanned per round trip."""
 
 BRIEF_SECONDS = 1.5
-"""Time limit of the scan, and again of the reading, in a search that only feeds a suggestion."""
+"""Time limit for each phase (scan and read) of a search used for name suggestions."""
 
 Progress = Callable[[Coverage], None]
 """Called after each SCAN step with the coverage so far."""
 
 
 class NameSearch(Struct, frozen=True):
-    """The possible queues of a server."""
+    """The candidate queue names found on a server."""
 
     databases: Mapping[int | None, FoundNames]
     """By database; the connection's own comes first, as None. A cluster's masters are merged."""
@@ -129,11 +129,11 @@ def _read_databases(
 
 
 def _glance(link: Link, known: KnownOnNode, late_ms: int) -> QueueSearch | None:
-    """Return this round's cheap re-read of known queues; None if a full search is needed."""
+    """Cheaply re-read the known queues, or return None if a full search is needed."""
     if not known.is_complete:
         return None
     if known.latest is None:
-        known.is_complete = False  # until the glance has succeeded
+        known.is_complete = False  # until the quick scan succeeds
         if isinstance(keyspace := info(link, "keyspace"), Unseen):
             return None
         sizes = database_sizes(keyspace)
@@ -173,7 +173,7 @@ def search_briefly(link: Link) -> QueueSearch:
 
 
 def workers(masters: Masters) -> list[WorkerConnection] | None:
-    """Return the connections of workers; None: they are not visible, as on a replica.
+    """Return the worker connections, or None if they cannot be listed, as on a replica.
 
     A cluster client may have a connection to each master, so each name counts on the master that
     has the most.
@@ -293,7 +293,7 @@ class _NodeSearch:
             self.scans |= {db: _Scan(db, max(1, size), any_bytes) for db, size in sizes.items()}
 
     def add_queues_of_workers(self, is_here: Callable[[Queue], bool]) -> None:
-        """Add the queues that connections are named for, where SCAN may have missed them."""
+        """Add queues that SCAN may have missed, based on worker connection names."""
         try:
             connected = queues.workers(self._link)
         except RefusedError:
@@ -317,7 +317,7 @@ class _NodeSearch:
 
     @property
     def pending(self) -> list[_Scan]:
-        """The databases that are still to search, those without a sample first."""
+        """The databases still to be searched, with unsampled databases first."""
         scans = (scan for scan in self.scans.values() if not (scan.is_done or scan.refusal))
         return sorted(scans, key=lambda scan: scan.cursor is not None)
 
@@ -349,7 +349,7 @@ class _NodeSearch:
 
 
 def keys_a_step(round_trip: float) -> int:
-    """Return SCAN's COUNT for a round trip in seconds: a far server gets fewer, larger steps."""
+    """Choose SCAN's COUNT from the round-trip seconds. Higher latency gives larger batches."""
     return min(max(KEYS_A_STEP, round(round_trip * KEYS_A_SECOND)), MOST_KEYS_A_STEP)
 
 
@@ -419,7 +419,7 @@ def _by_database(nodes: Mapping[str, _NodeSearch]) -> dict[int | None, list[_Sca
 def _merged(scans: Sequence[_Scan]) -> FoundNames:
     names = {name for scan in scans for name in scan.names}
     guessed = frozenset(name for scan in scans for name in scan.guessed) - names
-    # Estimates take the sample for a uniform one, so each master adds the same share of its keys.
+    # Estimates assume a uniform sample, so each master contributes the same fraction of its keys.
     share = min((len(scan.sample) / scan.total for scan in scans if scan.sample), default=0)
     return FoundNames(
         tuple(sorted(names | guessed, key=lambda queue: (queue.prefix, queue.name))),

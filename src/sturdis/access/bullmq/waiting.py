@@ -1,4 +1,4 @@
-"""Waits for the next event of a follower's queues, without sending commands while none comes."""
+"""Waits for the next event on the followed queues without polling."""
 
 import selectors
 import socket
@@ -13,16 +13,16 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.replies import ErrorReply
 
 BLOCK_MS = 60_000
-"""How long one XREAD waits. Proxies and NAT end connections that are silent for much longer."""
+"""XREAD block timeout. Proxies and NAT drop connections that stay idle much longer."""
 
 MAX_CONNECTIONS = 16
-"""The most blocking connections. A Redis Cluster needs one per slot; beyond this, poll."""
+"""Connection limit before falling back to polling. Redis Cluster needs one per slot."""
 
 POLL_SECONDS = 0.25
 
 
 class Waiter(AbstractContextManager["Waiter"]):
-    """Keeps a blocked XREAD on a connection of its own for each group of streams."""
+    """Runs a blocking XREAD on a dedicated connection for each group of streams."""
 
     def __init__(self) -> None:
         self._blocked: dict[tuple[str, frozenset[Queue]], Link] = {}
@@ -46,7 +46,7 @@ class Waiter(AbstractContextManager["Waiter"]):
             self._bell.send(b"!")
 
     def wait(self, follower: Follower, masters: Masters, seconds: float) -> bool:
-        """Wait for an event, at most so long, and return whether the follower should read.
+        """Wait up to `seconds` for an event, and return whether the follower should read.
 
         Raises:
             TargetError: The server does not answer.
@@ -57,7 +57,7 @@ class Waiter(AbstractContextManager["Waiter"]):
             for key, link in [*self._blocked.items()]:
                 if link in ready:
                     self._idle[key] = self._blocked.pop(key)
-                    if isinstance(link.receive(), ErrorReply):  # the read reports it, or copes
+                    if isinstance(link.receive(), ErrorReply):  # the next read handles the error
                         self._select(None, POLL_SECONDS)
         except TargetError:
             self._close_except(set())

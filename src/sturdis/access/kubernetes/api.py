@@ -1,4 +1,4 @@
-"""Client of a cluster's API server, with the few requests that Sturdis needs."""
+"""A minimal Kubernetes API client."""
 
 import builtins
 import json
@@ -44,7 +44,7 @@ GONE = 410
 
 
 class Cluster(AbstractContextManager["Cluster"]):
-    """The cluster of one context; its connections are closed at the end of the block.
+    """API client for one kubeconfig context. Closes its connections on exit.
 
     Args:
         context: A context of the kubeconfig; None: the current one.
@@ -261,7 +261,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return bool(answer["status"]["allowed"])
 
     def missing(self, rights: Iterable[Right]) -> Sequence[Right]:
-        """Return the rights that the user lacks.
+        """Return the permissions that the user lacks.
 
         Raises:
             ClusterError: An access review fails.
@@ -269,7 +269,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return [right for right in rights if not self.may(right.verb, right.kind, right.namespace)]
 
     def version(self) -> tuple[int, int]:
-        """Return the release of the API server, such as (1, 34).
+        """Return the API server's version, such as (1, 34).
 
         Raises:
             ClusterError: The API server does not answer.
@@ -289,7 +289,7 @@ class Cluster(AbstractContextManager["Cluster"]):
         return False
 
     def proxied(self, path: str, *, seconds: float = ANSWER_SECONDS) -> bytes:
-        """Return what a pod or Service serves at a path of the API server's proxy.
+        """Fetch a path from a pod or Service through the API server's proxy.
 
         Raises:
             ClusterError: The user may not read it, or nothing answers.
@@ -373,7 +373,7 @@ def _with_secret_in_use(spec: Spec, live: Manifest | None) -> Spec:
 
 
 def secret_of(stateful_set: Manifest) -> str | None:
-    """Return the Secret that gives the application's password to a server's container."""
+    """Return the name of the Secret that holds a StatefulSet's application password."""
     for container in stateful_set["spec"]["template"]["spec"]["containers"]:
         for variable in container.get("env") or ():
             source = (variable.get("valueFrom") or {}).get("secretKeyRef") or {}

@@ -1,4 +1,4 @@
-"""Credentials of a kubeconfig's user: static ones, a token file, or those of an exec plugin."""
+"""Loads kubeconfig credentials from static values, a token file or an exec plugin."""
 
 import base64
 import json
@@ -30,7 +30,7 @@ TOKEN_FILE_SECONDS = 60.0
 
 @dataclass(frozen=True)
 class Credentials:
-    """The proof of identity for a request."""
+    """Credentials used to authenticate a request."""
 
     authorization: str = field(default="", repr=False)
     """The value of the Authorization header; empty if none is sent."""

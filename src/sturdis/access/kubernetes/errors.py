@@ -29,7 +29,7 @@ MOVED = 'by "sturdis"'
 
 
 def unreachable(server: str, error: Exception, commands: Commands) -> ClusterError:
-    """Return the error that the API server cannot be reached."""
+    """Build the error for an unreachable API server."""
     return ClusterError(
         "cluster.unreachable",
         f"cannot reach the API server {server}",
@@ -40,7 +40,7 @@ def unreachable(server: str, error: Exception, commands: Commands) -> ClusterErr
 
 
 def lost(server: str, error: Exception) -> ClusterError:
-    """Return the error that the connection broke, or an answer did not arrive."""
+    """Build the error for a dropped connection or an incomplete response."""
     return ClusterError(
         "cluster.lost",
         f"the API server {server} did not send a complete response",
@@ -194,7 +194,7 @@ def _cause(error: Exception) -> str:
 
 
 def because(error: SturdisError) -> Unseen:
-    """Convert an error into the reason why a fact is missing."""
+    """Convert an error into an `Unseen` that explains why a value could not be read."""
     if error.code == "cluster.forbidden":
         return Unseen(error.what)
     return Unseen(f"{error.what}: {error.why}")

@@ -24,7 +24,7 @@ RELEASE_NAMESPACE = "meta.helm.sh/release-namespace"
 
 
 class Installed(msgspec.Struct, frozen=True):
-    """How a release differs from the base of its spec."""
+    """The settings that a Helm release overrides in the base config."""
 
     environment: dict[str, Any]
     """The spec keys that the release's environment overrides."""
@@ -62,7 +62,7 @@ def as_installed(spec: Spec, secret: Manifest, *, keep_environment: bool) -> Spe
 
 
 def _manifest(secret: Manifest) -> str:
-    """Return the text that Helm installed; empty if the Secret has another form."""
+    """Return the release's manifest, or an empty string if the Secret cannot be decoded."""
     try:
         # Helm encodes the gzipped JSON, and Kubernetes encodes that again.
         packed = base64.b64decode(base64.b64decode(secret["data"]["release"]))

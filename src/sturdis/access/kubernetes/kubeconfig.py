@@ -40,7 +40,7 @@ FILES = {
 """The kubeconfig keys whose paths are relative to the kubeconfig file."""
 
 _IDENTITY_OR_ROUTE = re.compile(r"^as[-_A-Z]|act-as|(?i:impersonat|auth-?provider|proxy|signature)")
-"""Unknown keys that may change the identity or the route, and so are refused, not ignored."""
+"""Matches unknown keys that could affect authentication or routing and must be rejected."""
 
 _Entry = TypeVar("_Entry", ClusterEntry, ContextEntry, UserEntry)
 
@@ -101,7 +101,7 @@ def choose(context: str | None) -> "SingleConfig":
 
 
 def read_file(key: str, path: str) -> bytes:
-    """Return the content of the file that a key of the kubeconfig names; empty if it names none.
+    """Read a file referenced by a kubeconfig key, or return empty bytes if it is unset.
 
     Raises:
         ClusterError: `cluster.kubeconfig`.
@@ -122,7 +122,7 @@ def contexts() -> list[str]:
 
 
 def unusable(why: str) -> ClusterError:
-    """Return the error that the kubeconfig cannot be used."""
+    """Build the error for an unusable kubeconfig."""
     return ClusterError(
         "cluster.kubeconfig",
         "cannot use the kubeconfig",

@@ -1,4 +1,4 @@
-"""The entries of a kubeconfig, with the keys that kubectl knows."""
+"""Data types for the kubeconfig entries that kubectl supports."""
 
 from typing import Any, Literal
 
@@ -21,7 +21,7 @@ class Extension(_Entry, frozen=True):
 
 
 class ClusterEntry(_Entry, frozen=True):
-    """The address of an API server, the route to it, and how it is verified."""
+    """An API server's address, proxy and TLS verification settings."""
 
     server: str
     tls_server_name: str = ""

@@ -1,7 +1,8 @@
 """Finds a MULTI without its EXEC in the append-only file of a running server.
 
-A server without the guard leaves one when it cuts a torn write off its file. Its memory is right,
-but its next start replays half of that transaction: docs/decisions/kubernetes.md#plain-profile.
+Without the startup AOF check, a server leaves one behind when it truncates a torn write. The data
+in memory is correct, but the next start replays half of the transaction. See
+docs/decisions/kubernetes.md#plain-profile.
 """
 
 from sturdis.access.kubernetes import errors, streams
@@ -29,9 +30,9 @@ done
 def find(
     cluster: Cluster, pod: Ref, container: str, folder: str = metadata.DATA_FOLDER
 ) -> str | Unseen:
-    """Return which transaction has no EXEC; empty if there is none."""
+    """Describe the transaction that has no EXEC, or return an empty string if there is none."""
     command, place = ("sh", "-c", SCRIPT, "sh", folder), ""
-    # A transaction that is just being written looks open too, but not twice.
+    # Check twice, because a transaction that is still being written also looks open.
     for _attempt in range(2):
         try:
             result = streams.run_program(cluster, pod, container, command, seconds=SECONDS)

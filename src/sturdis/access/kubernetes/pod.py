@@ -1,4 +1,4 @@
-"""Reads the server's pod: its events, logs and passwords, and facts from inside it."""
+"""Reads the server pod's events, logs, passwords and system information."""
 
 import base64
 from collections.abc import Mapping, Sequence
@@ -113,7 +113,7 @@ def read(ran: ProgramResult, pod: Manifest, container: str) -> PodView | Unseen:
 
 
 def read_answer(output: Mapping[str, str]) -> PingFromPod:
-    """Parse the output of `ASK`, given as a table by the first word of each line."""
+    """Parse the output of `ASK`, given as a mapping keyed by the first word of each line."""
     reply = output.get("reply", "").strip() or f"no reply within {PING_SECONDS}s"
     return PingFromPod(reply, output.get("resolved", "").strip())
 
@@ -248,7 +248,7 @@ def denied(
     *,
     given: bool,
 ) -> AccessError:
-    """Return the error that the pod's server refuses the credentials.
+    """Build the error for credentials that the pod's server rejected.
 
     Args:
         place: The names of the deployment's objects.
@@ -298,14 +298,14 @@ def _knows_passwords(pod: Manifest, container: str) -> bool:
 
 
 LOG_LINES = 20
-"""Lines of a log that are read to explain why a container ended."""
+"""Number of log lines read to explain why a container exited."""
 
 LAST_LINES = 2000
-"""Lines of a running server's log that are read, about 250 kB."""
+"""Number of lines read from a running server's log (about 250 kB)."""
 
 
 def events(cluster: Cluster, namespace: str) -> Sequence[Manifest]:
-    """Return the events of a namespace; none if the user may not read them.
+    """Return a namespace's events, or an empty tuple if access is denied.
 
     Raises:
         ClusterError: The API server does not answer.

@@ -29,23 +29,22 @@ DATA, ERRORS = 0, 1
 PORT_BYTES = 2
 
 SOCKET = "redis"
-"""The socket's name in its folder."""
 
 SHORT = "/tmp"  # noqa: S108  a private folder is created in it
 """The fallback folder for the socket, if TMPDIR is too long for a Unix socket path."""
 
 CLOSE_SECONDS = 1.0
-"""Longest wait for each connection to end on close."""
+"""How long to wait for each connection to finish when closing."""
 
 ERROR_SHOWN = 200
-"""Characters of a kubelet's error that are shown."""
+"""Kubelet errors are truncated to this many characters."""
 
 BACKLOG = 1 << 20
 """Maximum bytes buffered in each direction. Reading pauses while the buffer is full."""
 
 
 class PortForward(AbstractContextManager["PortForward"]):
-    """Listens at `path` from construction until the block ends.
+    """Forwards connections from the socket at `path` to a pod until closed.
 
     Args:
         cluster: The cluster.
@@ -136,7 +135,7 @@ class PortForward(AbstractContextManager["PortForward"]):
 def _listening() -> tuple[socket.socket, str, str]:
     """Return a listening socket, its path, and the new folder that it is in.
 
-    The path of a socket may have about 100 bytes; if that of TMPDIR is too long, /tmp is used.
+    Socket paths are limited to about 100 bytes, so /tmp is used if TMPDIR is too long.
 
     Raises:
         MachineError: `machine.socket`.
@@ -191,7 +190,7 @@ class _Pump:
     def run(self) -> str:
         """Copy until either side ends, and return the kubelet's error, if any."""
         with suppress(OSError, httpcore2.NetworkError, httpcore2.TimeoutException):
-            # the handshake may have read more than its answer
+            # the handshake may have buffered data beyond its response
             self._decode(self._stream.network.read(READ_BYTES, timeout=HANDSHAKE_SECONDS))
             self._local.settimeout(0)  # select waits instead
             self._remote.settimeout(0)

@@ -1,4 +1,4 @@
-"""The rights that the user needs in a cluster, and the errors if they are missing."""
+"""Checks the cluster version and the RBAC permissions that Sturdis requires."""
 
 from collections.abc import Sequence
 
@@ -45,7 +45,7 @@ def refuse_old(version: tuple[int, int]) -> None:
 
 
 def refuse_unallowed(missing: Sequence[Right], commands: Commands) -> None:
-    """Raise `cluster.forbidden` if any right is missing, before anything is changed."""
+    """Raise `cluster.forbidden` if any permission is missing, before making changes."""
     if not missing:
         return
     raise ClusterError(

@@ -21,12 +21,12 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 CONNECT_SECONDS = 5.0
-"""Longest wait for a connection, for instance to a cluster behind a VPN that is off."""
+"""Connection timeout, reached for example when the cluster's VPN is disconnected."""
 
 JSON = "application/json"
 
 ANSWER_SECONDS = 30.0
-"""Longest wait for an answer: as long as an admission webhook may take."""
+"""Response timeout, which matches the maximum duration of an admission webhook."""
 
 BUSY_SECONDS = 30.0
 """Time limit for retrying a request that the API server answers with Retry-After."""
@@ -58,7 +58,7 @@ class Session:
         except (OSError, ValueError, httpx2.InvalidURL) as error:
             raise kubeconfig.unusable(f"server: {error}") from error
         self.warnings: list[str] = []
-        """Warnings of the API server, in their order."""
+        """Warnings from the API server, in the order received."""
         self._lock = threading.Lock()
         self._requests = 0
         self._streams: set[socket.socket] = set()
@@ -133,7 +133,7 @@ class Session:
         content_type: str = "application/json",
         named: Ref | None = None,
     ) -> Manifest:
-        """Send a request for an object or a kind, and return the answer.
+        """Send a request for an object or collection and return the decoded response.
 
         Args:
             verb: What to do, as RBAC names it.
@@ -172,7 +172,7 @@ class Session:
         return answer
 
     def _no_api(self, response: httpx2.Response) -> ClusterError:
-        """Return the error that something else answers, such as a proxy's login page."""
+        """Build the error for a non-Kubernetes response, such as a proxy's login page."""
         kind = response.headers.get("Content-Type", "no content type")
         return ClusterError(
             "cluster.unreachable",

@@ -1,4 +1,4 @@
-"""Streams to a pod through the API server, and programs that run in its containers."""
+"""Opens streams to a pod through the API server and runs commands in its containers."""
 
 import base64
 import functools
@@ -31,14 +31,14 @@ PROTOCOL = "v4.channel.k8s.io"
 """The protocol that multiplexes the channels; API servers support it since Kubernetes 1.4."""
 
 HANDSHAKE_SECONDS = 10.0
-"""Longest wait for the API server, the kubelet, and the first bytes."""
+"""Timeout for connecting through the API server and kubelet and receiving the first bytes."""
 
 READ_BYTES = 1 << 16
 
 
 @dataclass
 class Stream:
-    """The frames of a WebSocket; the caller reads and writes its connection, `network`."""
+    """Encodes and decodes WebSocket frames. The caller performs the I/O on `network`."""
 
     network: NetworkStream
     _frames: Connection
@@ -121,7 +121,7 @@ def _parsed(body: bytes) -> dict[str, object]:
 
 
 STDOUT, STDERR, ENDING = 1, 2, 3
-"""Channels: the program's output, and how it ended."""
+"""Channel numbers for the command's output and exit status."""
 
 MOST_BYTES = 16 << 20
 """Maximum size of a program's output."""
@@ -132,7 +132,7 @@ NOT_KNOWN = -1
 
 @dataclass(frozen=True)
 class ProgramResult:
-    """A program that ended, and what it wrote."""
+    """The exit code and output of a command run in a container."""
 
     status: int
     out: bytes
@@ -212,7 +212,7 @@ def exit_status(ending: bytes, because: Callable[[str], ClusterError]) -> int:
 
 
 def exec_failed(commands: Commands, pod: Ref, container: str, why: str) -> ClusterError:
-    """Return the error that a program could not be run in a container."""
+    """Build the error for a command that could not be run in a container."""
     same = ("exec", pod.name, "-c", container, "--", "true")
     return ClusterError(
         "cluster.refused",
@@ -290,7 +290,7 @@ class _AttachedProgram:
 
     def run(self) -> None:
         remote = self._stream.network.get_extra_info("socket")
-        ended = self._receive()  # the handshake may have read more than its answer
+        ended = self._receive()  # the handshake may have buffered data beyond its response
         with selectors.DefaultSelector() as selector:
             selector.register(remote, selectors.EVENT_READ)
             selector.register(self._input_fd, selectors.EVENT_READ)

@@ -33,7 +33,7 @@ _PEM_CERTIFICATE = re.compile(
 
 
 class Transport(httpx2.BaseTransport):
-    """Sends requests as the kubeconfig's context says.
+    """HTTP transport configured from a kubeconfig context.
 
     Raises:
         ClusterError: `cluster.kubeconfig`; from a request also `cluster.unreachable`.
@@ -50,12 +50,12 @@ class Transport(httpx2.BaseTransport):
         """A connection pool for each client certificate. Old pools may still have open streams."""
 
     def handle_request(self, request: httpx2.Request) -> httpx2.Response:
-        """Send a request; after a 401, once more if there are newer credentials."""
+        """Send a request, retrying once after a 401 if newer credentials are available."""
         used = self._credentials.get()
         response = self._send(request, used)
         if response.status_code != HTTPStatus.UNAUTHORIZED:
             return response
-        response.read()  # frees the connection: a plugin may prompt for long, or fail
+        response.read()  # free the connection, since a plugin may wait for input or fail
         fresh = self._credentials.get(refused=used)
         if fresh == used:
             return response

@@ -16,12 +16,12 @@ from sturdis.text.units import counted
 
 
 class LogMeaning(Struct, frozen=True):
-    """Why a program ended, and what to do."""
+    """The reason a process exited, and the suggested fix."""
 
     why: str
     do: str
     is_complete: bool = False
-    """Whether `why` says it all, so that the log lines need not be shown."""
+    """Whether `why` is a complete explanation, so the log lines can be omitted."""
 
 
 OURS = re.compile(r"^error\[(?P<code>[a-z_.]+)\]: (?P<what>.*)$", re.MULTILINE)
@@ -32,13 +32,13 @@ DO = re.compile(r"^(?:do: +|  Fix: ?)(?P<text>.*(?:\n  .*)*)$", re.MULTILINE)
 REPAIR_GUIDE = "see docs/repair.md#on-kubernetes"
 
 REPAIR_IN_SCRIPTS = re.compile(r"\w+ repair \(\S+\.md,? on Kubernetes\)")
-"""How the pod's scripts refer to the repair. It would be taken for a command with arguments."""
+"""Matches the pod scripts' repair hint, which could be mistaken for a command line."""
 
 OFFLINE_IN_SCRIPTS = re.compile(
     r": (kubectl .* --replicas 0), mount its claim (\S+) in a pod of your own, and scale to (\d+) "
     r"afterwards"
 )
-"""How the pod's scripts end advice that needs access to the volume."""
+"""Matches the pod scripts' instructions for accessing the volume offline."""
 
 OFFLINE = (
     r"\nTo work on the files, first stop the server:\n  \1\n"
@@ -46,7 +46,7 @@ OFFLINE = (
 )
 
 BAD_END = re.compile(r"(?:Bad file format|Unexpected end of file) reading the append only file")
-"""What a server logs for a torn or zero-filled end, and also for damage in the middle."""
+"""Matches the log message for a truncated, zero-filled or otherwise corrupt AOF."""
 
 AUTOMATIC_REPAIR = (
     "if the server stopped because of a crash or a power failure, the file may only end in an "
@@ -135,7 +135,7 @@ They come from Redis 7.0 to 8.0, Valkey 8.1 to 9.1, sh, and container runtimes.
 
 
 def log_meaning(log: str) -> LogMeaning | None:
-    """Return the cause of an exit that a log's last lines show; None if not recognised."""
+    """Diagnose an exit from the last log lines, or return None if the cause is unknown."""
     script_errors = list(OURS.finditer(log))
     if script_errors:
         message = log[script_errors[-1].start() :]
@@ -185,7 +185,7 @@ class DeploymentState(Struct, frozen=True):
 
 
 class Trouble(Struct, frozen=True):
-    """Something that keeps a deployment from serving."""
+    """A problem that prevents a deployment from accepting connections."""
 
     about: str
     """A key that stays the same while the messages change, such as `claim` or `image redis`."""
@@ -196,7 +196,7 @@ class Trouble(Struct, frozen=True):
 
 
 def troubles(state: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
-    """Return what keeps a deployment from serving, the most fundamental cause first."""
+    """Return the problems that block a deployment, root cause first."""
     return tuple(dict.fromkeys(_troubles(state, commands)))
 
 
@@ -442,7 +442,7 @@ def _restore_troubles(
 
 
 def stopped_archiver(state: DeploymentState, commands: Commands) -> Trouble | None:
-    """Return why the archiver's container is not running; None if it is, or no cause shows."""
+    """Return why the backup container is down, or None if it runs or the cause is unknown."""
     pod = state.archiver
     if pod is None or any(
         "running" in (status.get("state") or {}) for status in container_statuses(pod)

@@ -1,4 +1,4 @@
-"""Follows a deployment in a cluster until it serves."""
+"""Watches a Kubernetes deployment until it accepts connections."""
 
 import contextlib
 import queue
@@ -24,7 +24,7 @@ from sturdis.model.render import archive, metadata
 from sturdis.model.spec import Spec
 
 TICK_SECONDS = 1.0
-"""Longest time between two states that are yielded, even if nothing has changed."""
+"""Maximum interval between state updates, even if nothing has changed."""
 
 
 def wait(
@@ -82,7 +82,7 @@ class DeploymentWatch:
     """By container name, the ID and last log lines of its latest terminated run."""
 
     def scenes(self) -> Iterator[DeploymentState]:
-        """Yield the state at every change, and each second, until the time is over.
+        """Yield the state on every change, and at least once a second, until the timeout.
 
         Raises:
             ClusterError: The user may not watch the set or its pod, or the connection broke.
@@ -116,7 +116,7 @@ class DeploymentWatch:
                     return
                 self._changes.put({"kind": ref.kind.kind} | item)
         except ClusterError as error:
-            if ref.kind in {STATEFUL_SET, POD}:  # the others only help to explain
+            if ref.kind in {STATEFUL_SET, POD}:  # other kinds are only used for diagnostics
                 self._changes.put(error)
 
     def _gathered(self, live: dict[tuple[str, str], Manifest]) -> Iterator[DeploymentState]:
@@ -137,7 +137,7 @@ class DeploymentWatch:
     def _state(
         self, live: Mapping[tuple[str, str], Manifest], events: Sequence[Manifest]
     ) -> DeploymentState:
-        """Return the state with the pod that is waited for: the last one that does not serve."""
+        """Build the deployment state for the highest-numbered pod that is not serving yet."""
         state = DeploymentState()
         for number in reversed(self._numbers()):
             state = DeploymentState(
@@ -149,7 +149,7 @@ class DeploymentWatch:
             if not serves(state):
                 break
         if state.pod is not None and is_restoring(state.pod):
-            with contextlib.suppress(ClusterError):  # it only helps to explain
+            with contextlib.suppress(ClusterError):  # only used for diagnostics
                 state = replace(state, archiver=archiver_pod(self.cluster, self.spec))
         return replace(state, logs=self._read_logs(state.pod))
 

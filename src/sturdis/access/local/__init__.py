@@ -1,1 +1,1 @@
-"""This machine: files, processes, ports."""
+"""Access to files, processes and ports on the local machine."""

@@ -1,4 +1,4 @@
-"""Tunes the C allocator for a process that runs for months and passes large buffers on."""
+"""Tunes the C allocator for long-running processes that handle large buffers."""
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 """Parameters of mallopt(3)."""
@@ -7,7 +7,7 @@ LARGE_BYTES = 512 << 10
 
 
 def return_large_buffers() -> None:
-    """Have this process give each large buffer back to the system once it is freed.
+    """Configure malloc to return large buffers to the OS as soon as they are freed.
 
     By default glibc raises its threshold to the largest buffer that was freed so far, and the heap
     of each thread then keeps its own peak. Other allocators are left as they are.

@@ -1,4 +1,4 @@
-"""The AOF guard: checks before each start that the server can load its data, now and later.
+"""Startup AOF check, which verifies that the server will be able to load its data.
 
 A torn tail of the append-only file is truncated and saved beside it, and temporary files of dead
 servers are removed. Any other damage is refused; docs/decisions/persistence.md#guard.
@@ -75,7 +75,7 @@ def _refuse_links(folder: Path) -> None:
 
 
 def read_manifest(folder: Path, parts: Path) -> Manifest | None:
-    """Read the manifest; None where no server has written yet.
+    """Read the manifest, or return None if no server has written data yet.
 
     Raises:
         DataError: `data.rdb_only`, `data.single_file`, `data.manifest` or `data.missing_file`.
@@ -152,7 +152,7 @@ def _refuse_foreign_commands(parts: Path, manifest: Manifest) -> None:
 def find_cut(parts: Path, manifest: Manifest) -> CutTail | None:
     """Scan the incremental AOFs for a torn tail. Several exist only after a failed rewrite."""
     cut = None
-    # A single-file AOF, as the first start finds it.
+    # A single-file AOF that has not been upgraded yet.
     if manifest.base is not None and not manifest.increments:
         base = parts / os.fsdecode(manifest.base.name)
         cut = decide_cut(base, scan_base(base), last=True)
@@ -178,7 +178,7 @@ def decide_cut(path: Path, found: Scan, *, last: bool) -> CutTail | None:
 def scan_base(path: Path) -> Scan:
     """Scan the commands in an AOF base file, including those after a Redis 6 RDB preamble.
 
-    An RDB without commands is taken for whole: the server verifies its checksum while it loads it.
+    An RDB without commands is assumed intact, since the server verifies its checksum on load.
     """
     start = 0
     if servers.format_of(read_head(path)) is not None:
@@ -203,7 +203,7 @@ def find_newer(path: Path, verdict: "Verdict") -> str:
 
 
 def find_unreadable(path: Path, verdict: "Verdict") -> str:
-    """Return the same as `find_newer`, but nothing if only the RDB's version number is newer."""
+    """Like `find_newer`, but ignore an RDB in which only the version number is newer."""
     from sturdis.model.rdb import checksum, layouts, records
 
     reason = find_newer(path, verdict)
@@ -230,7 +230,7 @@ def newer_base_error(folder: Path) -> DataError | None:
 
 
 def chunks(path: Path, start: int = 0) -> Iterator[bytes]:
-    """Read a file from `start` on in the chunks that suit `scan`."""
+    """Read a file from offset `start` in chunks sized for scanning."""
     with path.open("rb", buffering=0) as file:
         file.seek(start)
         while chunk := file.read(CHUNK):

@@ -1,7 +1,7 @@
-"""Remembers the archive of each data folder, in the user's state folder.
+"""Records each data directory's backup location in the user's state directory.
 
-An empty folder is restored automatically from that archive only. Another may belong to a
-server that runs elsewhere, whose jobs would then run twice.
+An empty directory is only restored automatically from its recorded backup. Any other backup may
+belong to a server running elsewhere, whose jobs would then run twice.
 """
 
 import contextlib
@@ -16,10 +16,10 @@ from sturdis.model import formats
 
 
 class KnownArchive(Struct, frozen=True):
-    """The archive of a data folder."""
+    """The recorded backup of a data directory."""
 
     store: str
-    """The store's address."""
+    """The backup location."""
     chain: str
     """The chain (a snapshot and the writes after it) that the folder's last server archived.
 
@@ -31,7 +31,7 @@ class KnownArchive(Struct, frozen=True):
 
 
 def remember(folder: Path, known: KnownArchive) -> None:
-    """Remember where the server on `folder` is archived; a failure to write is ignored.
+    """Record the backup location for a data directory, ignoring write errors.
 
     Raises:
         FormatError: `format.newer`: a newer record is not overwritten.
@@ -44,7 +44,7 @@ def remember(folder: Path, known: KnownArchive) -> None:
 
 
 def recall(folder: Path) -> KnownArchive | None:
-    """Return the archive of a folder; None: it is not known to have one.
+    """Return the recorded backup for a data directory, or None if there is none.
 
     Raises:
         FormatError: `format.newer`.
@@ -58,7 +58,7 @@ def recall(folder: Path) -> KnownArchive | None:
 
 
 def of_running_up(target: str | None = None) -> str:
-    """Return the archive address of the `up` that runs `target`, or the default target.
+    """Return the backup location of the local server at `target`, or of the default one.
 
     Raises:
         UsageError: `usage.address`.
@@ -88,7 +88,7 @@ def _no_store(why: str) -> ArchiveError:
 
 
 def keys_of_running_up(target: str | None = None) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Return the key files and the recipients that the `up` which runs `target` was given.
+    """Return the key files and recipients that the local server was started with.
 
     Raises:
         TargetError: `target.none` or `target.ambiguous`.

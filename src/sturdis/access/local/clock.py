@@ -1,4 +1,4 @@
-"""The system clock, and waiting."""
+"""Time and polling helpers."""
 
 import threading
 import time

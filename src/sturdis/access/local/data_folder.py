@@ -37,9 +37,9 @@ CUT_FOLDER = guard.CUT_FOLDER
 RECORD = "server.json"
 UNFINISHED_RECORD = f"{RECORD}.new"
 GROUP_RECORD = "sentinel.json"
-"""In the folder of a Sentinel deployment, beside the data folders of its servers."""
+"""Stored in a Sentinel deployment's directory, next to the servers' data directories."""
 POSITION = "position"
-"""File in a backup copy that holds its stamp's term and sequence, and the bytes after it."""
+"""File with a backup's replication position: term, sequence and bytes written since."""
 LOCK = "sturdis.lock"
 UP_LOCK = "up.lock"
 CONF = "redis.conf"
@@ -54,7 +54,7 @@ _OF_THE_SYSTEM = re.compile(
 """Names that file systems, desktops, storage appliances and Git put into any folder."""
 
 NAMES_SHOWN = 3
-"""How many of the unexpected files an error names."""
+"""Maximum number of unexpected files listed in an error."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ class DataFolder:
     """File descriptor of `up.lock`."""
     ephemeral: bool = False
     left_behind: int | None = None
-    """Pid of a server that an earlier `up` left running, and that holds `sturdis.lock`."""
+    """PID of a server left running by a previous run, which still holds `sturdis.lock`."""
     conf_name: str = CONF
     locks: list[int] = field(default_factory=list, repr=False)
     """File descriptor of `sturdis.lock`; empty until it is acquired."""
@@ -149,7 +149,7 @@ class DataFolder:
 
     @property
     def holder_address(self) -> str:
-        """Address of the server that was started last; empty: not known."""
+        """Address of the most recently started server, or an empty string if unknown."""
         holder = _holder(self.path)
         return holder.address if holder else ""
 
@@ -170,7 +170,7 @@ class DataFolder:
         return bool(self.path.stat().st_mode & 0o077)
 
     def record(self) -> ServerRecord | None:
-        """Read which server used the folder last; None: not known."""
+        """Return the record of the last server to use the directory, or None if unknown."""
         return read_record(self.path)
 
     def remember(self, record: ServerRecord) -> None:
@@ -182,7 +182,7 @@ class DataFolder:
             temporary.replace(self.path / RECORD)
 
     def hold(self, holder: Holder) -> None:
-        """Write into the lock file who holds it."""
+        """Record the lock's holder in the lock file."""
         text = msgspec.json.encode(holder)
         with refusing(self.path):
             opened = os.open(self.path / LOCK, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW)
@@ -238,7 +238,7 @@ def open_folder(path: Path, *, ephemeral: bool = False, adopt: bool = False) -> 
 
 
 def read_record(path: Path) -> ServerRecord | None:
-    """Read which server used the data folder `path` last; None: not known.
+    """Return the record of the last server to use the directory, or None if unknown.
 
     Raises:
         FormatError: `format.newer`.
@@ -248,7 +248,7 @@ def read_record(path: Path) -> ServerRecord | None:
 
 
 def refuse_newer(*records: Path) -> None:
-    """Refuse JSON files of a newer format; missing or unreadable ones are left to their readers.
+    """Reject JSON files with a newer format, ignoring missing or unreadable files.
 
     Raises:
         FormatError: `format.newer`.
@@ -263,12 +263,12 @@ def _again(path: Path) -> str:
 
 
 def is_group(path: Path) -> bool:
-    """Return whether a folder is that of a Sentinel deployment, even if its record is lost."""
+    """Return whether a directory holds a Sentinel deployment, even if its record is missing."""
     return any(os.path.lexists(path / name) for name in (GROUP_RECORD, "sentinel-1"))
 
 
 def group_of(path: Path) -> Path | None:
-    """Return the folder of the Sentinel deployment that has its data in `path`; None: none has."""
+    """Return the Sentinel deployment directory that contains `path`, or None."""
     for member in (path.absolute(), Path(os.path.realpath(path))):  # either may be the link
         if re.fullmatch(r"(server|sentinel)-\d", member.name) and is_group(member.parent):
             return member.parent
@@ -369,7 +369,7 @@ def refusing(
 
 
 def require_named_server(folder: DataFolder, asked: str | None) -> None:
-    """Refuse data from an unknown server, unless the user names the server to run on it.
+    """Reject data written by an unknown server, unless the user specifies a binary.
 
     A backup copy made in a pod records no server, and any server that can read it may export it.
 
@@ -470,11 +470,11 @@ def _locked(path: Path, holder: Holder | None, *, up_is_gone: bool) -> DataError
 
 
 BYTES = 1 << 20
-"""How much of the log's end is read: some 10,000 lines."""
+"""Number of bytes read from the end of the log (about 10,000 lines)."""
 
 
 def end(folder: Path) -> str:
-    """Return the end of the log in a data folder; empty: there is none, or it may not be read."""
+    """Return the end of the server log, or an empty string if it is missing or unreadable."""
     try:
         log = os.open(folder / LOG, os.O_RDONLY | system.NO_WAIT)  # it may be a pipe
         with os.fdopen(log, "rb") as file:

@@ -32,7 +32,7 @@ _REFERENCE = re.compile(r"\$\{(?P<braced>\w+)(?::?-(?P<default>[^}]*))?\}|\$(?P<
 def find(folder: Path) -> Path | None:
     """Return the nearest env file from a folder up to the root of its project, if there is one.
 
-    Of two files in a directory, it is the one that sets the server's address.
+    If a directory has both files, prefer the file that sets the server address.
     """
     folders = [folder, *folder.parents]
     root = folder
@@ -48,7 +48,7 @@ def find(folder: Path) -> Path | None:
             return files[-1]
         if source:
             return source
-        # A `.env.local` about other things does not hide the `.env` further up.
+        # An unrelated `.env.local` must not shadow a `.env` in a parent directory.
         if candidate / NAMES[0] in files:
             return files[0]
     return None
@@ -60,7 +60,7 @@ def _files_in(folder: Path) -> list[Path]:
 
 
 def _source_of_address(files: Sequence[Path]) -> Path | None:
-    """Return the file whose variable decides the address; errors as for `read`."""
+    """Return the file that sets the server address. Raises the same errors as `read`."""
     contents = [(file, read(file)) for file in reversed(files)]
     for name in target.APPLICATION_VARIABLES:
         setters = ((file, variables[name]) for file, variables in contents if name in variables)
@@ -71,7 +71,7 @@ def _source_of_address(files: Sequence[Path]) -> Path | None:
 
 
 def find_with_server() -> str | None:
-    """Return the relative path of this project's env file, unless it is known to name no server."""
+    """Return the relative path of the project's env file, or None if it sets no server."""
     try:
         path = find(Path.cwd())
     except OSError:  # the current folder is deleted, or may not be searched

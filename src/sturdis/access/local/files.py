@@ -48,7 +48,7 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
     Raises:
         OSError: It cannot be read, is a pipe or a device, or has more than `LONGEST_SMALL` bytes.
     """
-    # without O_NONBLOCK, opening a pipe would wait for somebody who writes to it
+    # without O_NONBLOCK, opening a pipe would block until it has a writer
     opened = os.open(path, os.O_RDONLY | system.NO_WAIT | (0 if follow else system.NO_FOLLOW))
     with os.fdopen(opened, "rb") as file:
         if not stat.S_ISREG(os.fstat(opened).st_mode):
@@ -60,7 +60,7 @@ def read_small(path: Path, *, follow: bool = True) -> bytes:
 
 
 def is_private(folder: Path) -> bool:
-    """Return whether a folder is this user's, and no other user can look into it.
+    """Return whether a directory is owned by this user and inaccessible to others.
 
     Raises:
         OSError: It is not there.
@@ -71,20 +71,20 @@ def is_private(folder: Path) -> bool:
 
 
 def read_value(path: Path, kind: type[Value]) -> Value | None:
-    """Read a value from a JSON file; None: it is missing, damaged, a link or unreadable."""
+    """Decode a JSON file, or return None if it is missing, corrupt, unreadable or a symlink."""
     with suppress(OSError, msgspec.MsgspecError):
         return msgspec.json.decode(read_small(path, follow=False), type=kind)
     return None
 
 
 def sync_folder(path: Path) -> None:
-    """Fsync a file, or a folder with the names in it.
+    """Fsync a file or directory.
 
     Raises:
         OSError: The system refused.
     """
     if not system.IS_POSIX and path.is_dir():
-        return  # Windows opens no folder; NTFS flushes its journal of names with the file
+        return  # Windows cannot open directories; NTFS flushes entries with the file
     opened = os.open(path, os.O_RDONLY if system.IS_POSIX else os.O_RDWR)
     try:
         os.fsync(opened)
@@ -96,7 +96,7 @@ def sync_folder(path: Path) -> None:
 
 
 def write_whole(path: str, text: str) -> None:
-    """Write `text` to the file at `path` atomically, in UTF-8, with its own line ends.
+    """Write `text` to `path` atomically as UTF-8, preserving line endings.
 
     Anything but a regular file, such as a pipe or /dev/stdout, is written to directly.
 

@@ -24,7 +24,7 @@ from sturdis.model.aof.stamp import Stamp
 from sturdis.model.rdb import encoding
 
 IS_REPLICA = re.compile(r"^replicaof \S+ \d+", re.MULTILINE)
-"""A line of redis.conf; sentinels have the server rewrite it when they change its role."""
+"""Matches `replicaof` in redis.conf, which is rewritten when sentinels change the role."""
 
 END_BYTES = 64
 """Bytes at a file's end that identify it: a base's checksum, or the last write."""
@@ -56,7 +56,7 @@ def read(folder: Path) -> Holding:
 
 
 def deleted_file(folder: Path) -> Path | None:
-    """Return a part of a running server's append-only file that is missing; None: none is."""
+    """Return a missing part of a running server's AOF, or None if all parts exist."""
     path = folder / AOF_FOLDER / guard.MANIFEST
     try:
         text = files.read_small(path)
@@ -71,7 +71,7 @@ def deleted_file(folder: Path) -> Path | None:
 
 
 def closed_files(folder: Path) -> dict[str, tuple[int, bytes]]:
-    """Return the size and the end of each file that a server loads and never appends to."""
+    """Return the size and last bytes of each AOF part that is no longer appended to."""
     aof_folder, fingerprints = folder / AOF_FOLDER, {}
     with contextlib.suppress(OSError, ValueError):  # what cannot be read is left out
         listed = manifest.parse(files.read_small(aof_folder / guard.MANIFEST))
@@ -92,7 +92,7 @@ def was_replica(folder: Path) -> bool:
 
 
 def _verify(folder: Path) -> int | None:
-    """Return the offset at which the guard would truncate the AOF; None if it is intact.
+    """Return the offset where the startup check would truncate the AOF, or None if intact.
 
     Raises:
         DataError: No server would load the files.
@@ -114,7 +114,7 @@ def _verify(folder: Path) -> int | None:
 
 
 def claim(parts: Path) -> Holding:
-    """Return the position that the files claim, unverified: earlier writes may be missing."""
+    """Read the position without verifying the files, so earlier writes may be missing."""
     with contextlib.suppress(OSError, ValueError):
         if parts.exists():
             return _position(parts, None)
@@ -161,7 +161,7 @@ def _last_stamp(increments: Sequence[Path], cut: int | None) -> tuple[Stamp | No
 
 def _stamp_in_base(head: bytes) -> Stamp | None:
     for library in _LIBRARY.finditer(head):
-        with contextlib.suppress(ValueError, IndexError):  # the byte was no opcode
+        with contextlib.suppress(ValueError, IndexError):  # the byte was not an opcode
             if stamp := stamps.parse(encoding.string(head, library.end())[0]):
                 return stamp
     return None

@@ -20,11 +20,11 @@ DATA = (AOF_FOLDER, guard.SNAPSHOT, guard.SINGLE_FILE)
 """The files and folders that can hold a server's data."""
 
 EARLIER = ("former-master",)
-"""Where earlier releases kept a copy. It is listed, and never removed."""
+"""Backup directories used by older versions. They are listed but never removed."""
 
 
 def copies(folder: Path) -> list[Path]:
-    """Return the copies in a server's folder, the oldest first."""
+    """Return the backups in a server's data directory, oldest first."""
     candidates = [folder / name for name in EARLIER] + sorted(
         (folder / guard.KEPT_FOLDER).glob("[0-9]*")
     )

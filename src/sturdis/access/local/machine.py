@@ -29,7 +29,7 @@ OTHER_MOUNTS = NotVisible(
 KIBI = 1024
 
 START_FIELD = 19
-"""Where /proc/PID/stat has the start time, counted after the name in brackets: proc(5)."""
+"""Index of the start time in /proc/PID/stat, counted after the command name. See proc(5)."""
 
 ROOT = Path("/")
 
@@ -37,15 +37,15 @@ ROOT = Path("/")
 def of_server(
     info: Mapping[str, str], config: Mapping[str, str], root: Path = ROOT
 ) -> Machine | NotVisible:
-    """Return facts about the host of the server that reported `info`, if that is this host.
+    """Inspect the host of the server that reported `info`, if it runs on this machine.
 
     Args:
         info: The fields of its INFO.
         config: Its settings; empty: not known.
         root: The folder that holds /proc and /sys.
 
-    The id and the age of the process decide: the id of a server behind a forwarded port or in a
-    container belongs to another process here, or to none.
+    The process is matched by PID and age, because the PID of a server behind a forwarded port or in
+    a container may refer to an unrelated local process, or to none.
     """
     pid = info.get("process_id", "")
     age = _age(root, pid) if pid.isdecimal() and system.IS_POSIX else None
@@ -71,7 +71,7 @@ def of_server(
 
 
 def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
-    """Yield the addresses at which the port of a Dragonfly accepts connections: proc_net(5)."""
+    """Yield the addresses that a Dragonfly server listens on. See proc_net(5)."""
     port = f":{replies.number(info, 'tcp_port'):04X}"
     for name in ("tcp", "tcp6") if servers.is_dragonfly(info) else ():
         table = _read(tables / name)
@@ -84,7 +84,7 @@ def _listening(tables: Path, info: Mapping[str, str]) -> Iterator[str]:
 
 
 def _hides_folder(used: Path, named: str | None) -> NotVisible | None:
-    """Return why the configured `dir` may not be the server's real one here; None if it is."""
+    """Return why the server's `dir` cannot be inspected from here, or None if it can."""
     if named is None:
         return NotVisible("the server rejected CONFIG GET dir")
     try:
@@ -127,7 +127,7 @@ def _old_snapshot(config: Mapping[str, str]) -> OldSnapshot | NotVisible | None:
 
 
 def _age(root: Path, pid: str) -> float | None:
-    """Return the age of the process `pid` in seconds; None: there is none."""
+    """Return the age of a process in seconds, or None if it does not exist."""
     stat, uptime = _read(root / "proc" / pid / "stat"), _read(root / "proc/uptime")
     if isinstance(stat, Unseen) or isinstance(uptime, Unseen):
         return None

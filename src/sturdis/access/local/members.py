@@ -1,4 +1,4 @@
-"""The members of a Sentinel deployment on this machine, as their folders show them."""
+"""Inspects the members of a local Sentinel deployment through their directories."""
 
 import re
 from collections.abc import Sequence
@@ -23,7 +23,7 @@ def copies(group: Path) -> list[str]:
 
 
 def stopped(group: Path) -> list[str]:
-    """Return the members without a process."""
+    """Return the members that are not running."""
     return [name for name in (*SERVERS, *SENTINELS) if not data_folder.is_served(group / name)]
 
 

@@ -13,7 +13,7 @@ from sturdis.access import system
 from sturdis.errors import AccessError
 
 ASKED = "-"
-"""Path that means standard input; on a terminal, the password is asked for and not shown."""
+"""Path for standard input. On a terminal, the password is prompted for without echo."""
 
 MAX_BYTES = 64 << 10
 """Size limit of a password file in bytes, so that reading /dev/zero ends."""
@@ -26,7 +26,7 @@ _WIDE_ENCODINGS = {  # UTF-32 first: its little-endian mark begins with that of 
 
 @dataclass(frozen=True)
 class PasswordFile:
-    """A password from a file, and whether every user of this machine can read that."""
+    """A password read from a file, and whether that file is world-readable."""
 
     password: str = field(repr=False)
     """Bytes that are not UTF-8 are kept as surrogate escapes."""
@@ -58,7 +58,7 @@ def read_password(path: str) -> PasswordFile:
 
 
 def read_new_password(path: str) -> str:
-    """Read the password that a server will require: redis.conf must hold it, and users type it.
+    """Read a new server password, which must be printable for redis.conf and for typing.
 
     Raises:
         AccessError: `access.unreadable`.

@@ -14,10 +14,10 @@ from sturdis.errors import PortError
 from sturdis.model import replies
 
 REPLY_SECONDS = 1.0
-"""Longest wait for one reply while a server starts."""
+"""Timeout for each reply while a server is starting."""
 
 LONGEST_REPLY = 1024
-"""Most bytes of a reply's first line that are read; no error line is longer."""
+"""Size limit for a reply's first line, large enough for any error message."""
 
 LONGEST_TEXT = 1 << 20
 """Size limit of a bulk reply in bytes. Two sections of INFO have about 3,000."""
@@ -97,7 +97,7 @@ def server_info(place: ProbeAddress, *more: str) -> dict[str, str]:
 def count_keys(port: int) -> int | None:
     """Return how many keys a server of this machine has in its first database.
 
-    None: it does not say, as with a password.
+    Returns None if the count is unavailable, for example when a password is required.
     """
     try:
         with _Connection(LOOPBACK, port, REPLY_SECONDS) as connection:
@@ -166,13 +166,13 @@ PORT_ATTEMPTS = 50
 
 LOOPBACK_NAMES = ("127.0.0.1", "localhost")
 EVERYWHERE = ("0.0.0.0",)  # noqa: S104  what a user may ask for, with a password
-"""Addresses that mean all of this machine's."""
+"""Addresses that bind to all network interfaces."""
 
 
 def claim(port: int, *, option: str, beside: str | None = None) -> int:
     """Return `port` if it can be listened on, or a free one for 0.
 
-    Another program can still take it: check later that its server is the one that was started.
+    Another process can still take the port, so callers must later verify which server is listening.
 
     Args:
         port: On loopback, and at the address `beside`.
@@ -226,9 +226,9 @@ def free_port() -> int:
 
 
 def _reserve(port: int) -> int:
-    """Leave a connection in TIME_WAIT at `port`, or at any for 0, and return the port.
+    """Reserve `port` (any port if 0) by leaving a connection in TIME_WAIT, and return it.
 
-    Only a socket with SO_REUSEADDR can be bound there meanwhile, as that of every server can.
+    Until it expires, only sockets with SO_REUSEADDR, which all servers set, can bind to the port.
 
     Raises:
         OSError: The port is in use, or reserved.
@@ -255,7 +255,7 @@ def shown(bind: str | None) -> str:
 
 
 def refusal(port: int, error: OSError, *, option: str, address: str = LOOPBACK) -> PortError:
-    """Return the error that `port` cannot be listened on; `option` chooses another."""
+    """Build the error for a failed bind. `option` is the flag that selects another port."""
     if error.errno == errno.EADDRINUSE:
         return PortError(
             "port.taken",

@@ -1,4 +1,4 @@
-"""A server's process: started by this program, or found running and adopted."""
+"""Starts, adopts and stops server processes."""
 
 import contextlib
 import math
@@ -29,7 +29,7 @@ Without -P, Python would prefer modules in the current directory, which is untru
 
 
 class ServerProcess(Protocol):
-    """A process that can be ended and awaited; ending one that is gone does nothing."""
+    """A process that can be stopped and waited for. Stopping it after it exits is a no-op."""
 
     @property
     def pid(self) -> int:
@@ -144,11 +144,11 @@ class Adopted:
 
 
 CPU_FIELDS = slice(11, 13)
-"""Where /proc/PID/stat has user and system time, counted after the name in brackets: proc(5)."""
+"""User and system time in /proc/PID/stat, indexed after the command name. See proc(5)."""
 
 
 def cpu_ticks(pid: int) -> int | None:
-    """Return the processor time that a process has used, in clock ticks; None: not known."""
+    """Return the CPU time used by a process in clock ticks, or None if unknown."""
     try:
         fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split()
     except OSError:
@@ -208,7 +208,7 @@ COUNT = "voluntary_ctxt_switches:"
 
 
 def turns(pid: str) -> int | None:
-    """Return the fsync thread's voluntary context switches, which show its progress; or None.
+    """Return the fsync thread's voluntary context switch count, or None if unavailable.
 
     The thread has always waited at least once, so 0 means that the kernel does not count them.
     """

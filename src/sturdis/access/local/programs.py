@@ -17,7 +17,7 @@ from sturdis.model import formats
 
 class _Entry(msgspec.Struct, frozen=True):
     program: str
-    """Its path, percent-encoded: a path need not be UTF-8."""
+    """The binary's path, percent-encoded because paths need not be valid UTF-8."""
     format: int = formats.FIRST
 
 
@@ -39,7 +39,7 @@ def remember(folder: Path, program: str) -> None:
 
 
 def recall(folder: Path) -> str | None:
-    """Return the path of the program that ran on the data in `folder`; None: it is not known.
+    """Return the path of the binary last run on a data directory, or None if unknown.
 
     Raises:
         FormatError: `format.newer`.

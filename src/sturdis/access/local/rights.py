@@ -14,10 +14,10 @@ from sturdis.access import system
 
 @contextlib.contextmanager
 def of_owner(folder: Path) -> Iterator[None]:
-    """Give up root's rights for those of the folder's owner while the block lasts.
+    """Temporarily drop root privileges and act as the directory's owner.
 
-    Root keeps them in its own folders, in those that their owner cannot reach, such as a copy
-    below /root, and where a container does not let it change the user.
+    Privileges are kept if root owns the directory, if the owner cannot access it (such as a copy
+    under /root), or if a container forbids switching users.
 
     Raises:
         OSError: The folder is not there.
@@ -44,7 +44,7 @@ def is_exposed(folder: Path) -> bool:
 
 
 def _become_owner(folder: Path) -> bool:
-    """Take the rights of a folder's owner, and return whether that was possible and needed."""
+    """Switch from root to the directory's owner, and return whether the user changed."""
     import pwd
 
     owner = folder.stat()

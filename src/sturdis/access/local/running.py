@@ -1,7 +1,7 @@
-"""The running `up` processes of this user, so that other commands find them.
+"""Registry of this user's running local servers, used by other commands to find them.
 
-Each `up` holds a flock(2) on a file in the user's state folder: if the file can be locked, that
-`up` has ended, however that happened.
+Each `sturdis up` process holds a flock(2) on a file in the user's state directory. If the file can
+be locked, the process has exited.
 """
 
 import contextlib
@@ -24,14 +24,14 @@ from sturdis.model.target import ResolvedTarget, RunningUp, TargetRequest
 
 
 class UpProcess(Struct, frozen=True):
-    """The process of a running `up`."""
+    """A running `sturdis up` process."""
 
     pid: int
     up: RunningUp
 
 
 def state_folder() -> Path:
-    """Return the folder for what commands remember; without a home folder it is in /tmp.
+    """Return the user's state directory, falling back to /tmp if there is no home directory.
 
     Raises:
         OSError: There is neither, or another user made the one in /tmp.
@@ -58,7 +58,7 @@ def record_path(kind: str, folder: Path) -> Path:
 
 
 def folder() -> Path:
-    """Return the folder that holds one registry file for each running `up`.
+    """Return the directory that holds a registry file for each running local server.
 
     Raises:
         OSError: As for `state_folder`.
@@ -68,7 +68,7 @@ def folder() -> Path:
 
 @contextlib.contextmanager
 def announced(running: RunningUp) -> Iterator[None]:
-    """Let other commands find `running` while the block runs.
+    """Register a local server for the duration of the block, so other commands can find it.
 
     Raises:
         OSError: The state folder cannot be written.
@@ -88,12 +88,12 @@ def announced(running: RunningUp) -> Iterator[None]:
 
 
 def find() -> tuple[RunningUp, ...]:
-    """Return each running `up`, ordered by port, and delete the files of dead ones."""
+    """Return the running local servers sorted by port, deleting stale registry files."""
     return tuple(process.up for process in processes())
 
 
 def processes() -> tuple[UpProcess, ...]:
-    """Return the same as `find`, with their processes.
+    """Like `find`, but include each server's process.
 
     Raises:
         FormatError: A newer Sturdis runs one. To ignore it would let REDIS_URL stand in for it.
@@ -104,9 +104,9 @@ def processes() -> tuple[UpProcess, ...]:
         if folder().lstat().st_uid != system.user_id():  # sudo may leave HOME as it was
             return ()
         paths = sorted(folder().glob("*.json"))
-    except OSError:  # Unreadable, so it cannot hold an `up` of this user.
+    except OSError:  # An unreadable directory cannot contain this user's servers.
         return ()
-    # During a failover an `up` has two entries for a moment: the newer one counts.
+    # During a failover a process briefly has two entries. Use the newer one.
     by_pid = {
         process.pid: process
         for process in map(_read, sorted(paths, key=_written))
@@ -138,7 +138,7 @@ def _read(path: Path) -> UpProcess | None:
 def resolve(target: TargetRequest | str | None = None) -> ResolvedTarget:
     """Return the target of a command.
 
-    It is the one named, else STURDIS_TARGET, else a running `up`, else REDIS_URL.
+    The order of precedence is the explicit target, STURDIS_TARGET, a local server, then REDIS_URL.
 
     Raises:
         UsageError: `usage.address`, or `usage` where the options do not fit the address.

@@ -15,7 +15,7 @@ DEPTH = 5
 
 
 def read(path: Path) -> Mapping[str, str]:
-    """Return the settings in a configuration file; of several the last one counts.
+    """Return the settings in a config file. If a setting is repeated, the last value wins.
 
     Raises:
         OSError: It cannot be read.

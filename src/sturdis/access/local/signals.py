@@ -91,7 +91,7 @@ def stopping(stop: threading.Event) -> Iterator[None]:
 
 
 class _Noted:
-    """A handler that only remembers that a signal came."""
+    """A signal handler that only records that a signal was received."""
 
     def __init__(self) -> None:
         self.heard = False
@@ -101,7 +101,7 @@ class _Noted:
 
 
 def ignore() -> None:
-    """Ignore the signals in the rest of a block of `unwinding`."""
+    """Ignore stop signals for the rest of the enclosing `unwinding` block."""
     if threading.current_thread() is threading.main_thread():
         for number in STOP_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
@@ -109,7 +109,7 @@ def ignore() -> None:
 
 @contextlib.contextmanager
 def _instead_of_default(replacement: _Handler) -> Iterator[None]:
-    """Handle in the block those signals that are neither ignored nor handled already."""
+    """Temporarily install a handler for stop signals that still have their default handler."""
     with _restored() as previous:
         for number, handler in previous.items():
             if handler in (signal.SIG_DFL, signal.default_int_handler):

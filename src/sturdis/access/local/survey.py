@@ -1,6 +1,6 @@
 """Inspects a data folder: which data files it holds, their age, and which server runs on it.
 
-All advice about a folder is based on `survey`, so that every command sees the same.
+All commands base their advice about a directory on `survey`, which keeps them consistent.
 """
 
 import contextlib
@@ -19,7 +19,7 @@ from sturdis.model.facts import OldSnapshot
 PROCESSES = Path("/proc")
 
 COMMAND = re.compile(rb"\*[0-9]+\r\n\$|#TS:")
-"""How an append-only file begins, unless with an RDB."""
+"""Matches the start of an append-only file that has no RDB preamble."""
 
 SERVER = re.compile(r"(redis|valkey|keydb)\d*-server")
 
@@ -56,7 +56,7 @@ def read_head(path: Path) -> bytes:
 def old_snapshot(path: Path, parts: Path) -> OldSnapshot | None:
     """Describe the RDB file at `path`, which the next save overwrites; None if there is none.
 
-    With `appendonly yes` a server loads no snapshot: it begins an empty file, and looks well.
+    With `appendonly yes`, the server ignores the snapshot, starts an empty AOF and appears healthy.
 
     Args:
         path: Where the server writes its snapshots.
@@ -150,7 +150,7 @@ def _began_empty(parts: Path) -> int:
 
 
 def find_server(folder: Path) -> tuple[FolderServer | None, tuple[int, ...]]:
-    """Return the server that runs on a folder, and those whose folder this user may not see."""
+    """Return the server using a directory, and the PIDs of servers that cannot be inspected."""
     pids, hidden = servers_on(folder)
     return (describe(pids[0]), ()) if pids else (None, hidden)
 
@@ -164,9 +164,9 @@ def all_servers() -> Iterator[int]:
 
 
 def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
-    """Return the servers that run on a folder, and those whose folder this user may not see.
+    """Return the PIDs of servers using a directory, and of servers that cannot be inspected.
 
-    A server changes into its data folder at its start, in a container too.
+    A server makes its data directory its working directory at startup, even in a container.
     """
     pids, hidden = [], []
     if not PROCESSES.is_dir():
@@ -188,13 +188,13 @@ def servers_on(folder: Path) -> tuple[Sequence[int], tuple[int, ...]]:
 
 
 def _parent(pid: int) -> int:
-    """Return the process that started this one; 0: it ended."""
+    """Return the parent PID, or 0 if the process has exited."""
     fields = _read(pid, "stat").rpartition(")")[2].split()
     return int(fields[1]) if fields else 0
 
 
 def owner(pid: int) -> int | None:
-    """Return the user of a process; None: it ended."""
+    """Return the UID of a process, or None if it has exited."""
     with contextlib.suppress(OSError):
         return (PROCESSES / str(pid)).stat().st_uid
     return None

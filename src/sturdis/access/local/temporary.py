@@ -1,4 +1,4 @@
-"""A temporary folder, for the data that a backup is loaded into."""
+"""Temporary directories for loading backups."""
 
 import tempfile
 from collections.abc import Iterator

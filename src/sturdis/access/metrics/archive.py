@@ -1,4 +1,4 @@
-"""The metrics of the archive of `up --archive`."""
+"""Backup metrics exported by `sturdis up --archive`."""
 
 from sturdis.access.metrics.samples import Metric
 

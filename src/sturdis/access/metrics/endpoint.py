@@ -1,6 +1,6 @@
-"""The metrics endpoint of `up`: the HTTP server is only loaded at the first scrape.
+"""The local server's metrics endpoint, which loads its HTTP server on the first scrape.
 
-That takes 50 ms, and most runs of `up` beside a command are never scraped.
+Loading takes 50 ms, and most local servers started for a single command are never scraped.
 """
 
 import selectors

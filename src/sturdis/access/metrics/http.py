@@ -25,13 +25,11 @@ SEND_SECONDS = 30.0
 """How long a client may take to receive an answer."""
 
 FETCH_SECONDS = 2.0
-"""Longest wait for a scrape."""
 
 SECOND_FETCH_SECONDS = 10.0
-"""Longest wait for the second try after a time-out: as long as Prometheus waits by default."""
+"""Timeout for retrying a scrape that timed out. Matches the Prometheus default."""
 
 LONGEST_SCRAPE = 16 << 20
-"""Longest scrape that is read, in bytes."""
 
 Read = Callable[[], Iterable[Sample]]
 """Collects the samples for one scrape."""
@@ -41,7 +39,7 @@ PLAIN_HEADERS = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Op
 
 
 class Response(NamedTuple):
-    """The answer to a request."""
+    """An HTTP response."""
 
     status: HTTPStatus
     body: bytes
@@ -53,7 +51,7 @@ class MetricsServer(ThreadingHTTPServer):
 
     daemon_threads = True
     open_paths: tuple[str, ...] = ()
-    """The paths that are never refused."""
+    """Paths that are exempt from access checks."""
 
     def __init__(self, listener: socket.socket, read: Read) -> None:
         super().__init__(listener.getsockname(), _Handler, bind_and_activate=False)
@@ -105,7 +103,7 @@ class _Handler(BaseHTTPRequestHandler):
         return response.body
 
     def log_message(self, *_message: object) -> None:
-        """Keep scrapes off the terminal."""
+        """Suppress request logging."""
 
 
 def is_local(host: str) -> bool:
@@ -146,7 +144,7 @@ def _read(reply: http.client.HTTPResponse) -> bytes:
 def fetch(
     url: str, *, seconds: float = FETCH_SECONDS, again: float = SECOND_FETCH_SECONDS
 ) -> Scrape | NoScrape:
-    """Scrape `url`, of http or https, without a proxy; labelled samples are left out.
+    """Scrape an HTTP or HTTPS URL without a proxy, ignoring labeled samples.
 
     After a time-out it is tried once more, for `again` seconds: the machine may be busy.
     """

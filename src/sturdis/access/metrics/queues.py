@@ -1,4 +1,4 @@
-"""Reads the figures of BullMQ queues for metrics, with a Lua script that covers 100 per call."""
+"""Collects BullMQ queue statistics with a Lua script that reads 100 queues per call."""
 
 import pkgutil
 import time
@@ -29,7 +29,7 @@ STATES = (
 
 
 def look(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[QueueFigures]:
-    """Yield the figures of each queue, skipping those that the user may not read."""
+    """Yield statistics for each queue, skipping queues that the user cannot read."""
     return (
         result for result in look_at_all(link, names, now_ms) if isinstance(result, QueueFigures)
     )
@@ -38,7 +38,7 @@ def look(link: Connection, names: Sequence[Queue], now_ms: int) -> Iterator[Queu
 def look_at_all(
     link: Connection, names: Sequence[Queue], now_ms: int
 ) -> Iterator[QueueFigures | Queue]:
-    """Yield the figures of each queue, skipping names that turn out not to be queues.
+    """Yield statistics for each queue, skipping names that turn out not to be queues.
 
     If the user may not read a name's keys, the bare `Queue` is yielded, since it may be a queue.
 

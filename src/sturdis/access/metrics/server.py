@@ -137,7 +137,7 @@ FIELDS = (
     _counter("used_cpu_sys_children", "cpu_sys_children_seconds_total", "The same of its forks."),
     _counter("used_cpu_user_children", "cpu_user_children_seconds_total", "The same of its forks."),
 )
-"""The metrics that are one field of `INFO`."""
+"""Metrics that map directly to an `INFO` field."""
 
 START_TIME = Metric(
     "redis_start_time_seconds", "gauge", "Unix time at which the server started, to the second."
@@ -169,7 +169,7 @@ INSTANCE = Metric(
         "tcp_port", "run_id", "process_id", "master_replid",
     ),
 )  # fmt: skip
-"""Its labels are fields of `INFO`; one that the server does not give is empty."""
+"""The labels are `INFO` fields. Fields that the server omits are left empty."""
 
 SCRAPES = Metric("redis_exporter_scrapes_total", "counter", "Scrapes of this endpoint.")
 SCRAPE_SECONDS = Metric(
@@ -241,6 +241,6 @@ def _of_commands(info: Mapping[str, str]) -> Iterator[Sample]:
 
 
 def _present(metric: Metric, text: str | None, *labels: str, per: int = 1) -> Iterator[Sample]:
-    """Yield the sample, if there is a number: providers and older releases omit some."""
+    """Yield a sample if the value is numeric. Providers and older versions omit some fields."""
     if (value := _value(text or "")) is not None:
         yield metric(value / per, *labels)

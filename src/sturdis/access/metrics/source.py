@@ -75,7 +75,7 @@ class QueueSearch:
         return tuple(self._found.values())
 
     def close(self) -> None:
-        """Stop, and return when it has stopped."""
+        """Stop the search and wait for its thread to exit."""
         self._closing.set()
         if self._thread is not None:
             self._thread.join()

@@ -1,4 +1,4 @@
-"""Which server gets a Redis command that the user typed."""
+"""Routes a user-supplied Redis command to the right server."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -78,7 +78,7 @@ def call(
 def reach_as_released(
     target: TargetRequest | ClusterRequest | str | None, spec: Spec | None
 ) -> Iterator[tuple[Address, str, Commands]]:
-    """Connect, and yield the tuple of earlier releases: address, name and `Commands`.
+    """Connect and yield the backward-compatible (address, name, `Commands`) tuple.
 
     REDIS_URL is the fallback target, unless the command changes data.
 

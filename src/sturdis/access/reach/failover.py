@@ -15,7 +15,7 @@ def can_fail_over(server: Reached) -> bool:
 
 
 def sentinel_addresses(server: Reached) -> list[Address]:
-    """Return the sentinels that answer, each with the login that it accepts."""
+    """Return the reachable sentinels, each with the credentials that it accepts."""
     listed = server.sentinels.addresses if server.sentinels else ()
     credentials = replace(server.address, db=0, path="", password_offered=True)
     addresses = (
@@ -25,7 +25,7 @@ def sentinel_addresses(server: Reached) -> list[Address]:
 
 
 def current_address(server: Reached) -> Address:
-    """Return the master that the sentinels name, or a node of a Cluster that answers.
+    """Return the master reported by the sentinels, or a reachable Redis Cluster node.
 
     The fallback is the address that was first reached.
     """

@@ -1,4 +1,4 @@
-"""Logs in at an address, and identifies what answers: server, replica, sentinel or cluster."""
+"""Authenticates and detects whether an address is a master, replica, sentinel or cluster."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -31,10 +31,10 @@ class Identity(NamedTuple):
     mode: Literal["standalone", "sentinel", "cluster"]
     is_replica: bool = False
     master: str = ""
-    """HOST:PORT of a replica's master, if it says so."""
+    """HOST:PORT of a replica's master, if reported."""
     run_id: str = ""
     keys: int | None = None
-    """The keys in all its databases; None: it does not say."""
+    """Total number of keys in all databases, or None if not reported."""
     eviction_risk: EvictionRisk = EvictionRisk()
 
 

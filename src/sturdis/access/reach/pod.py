@@ -1,4 +1,4 @@
-"""The server of a deployment in a cluster, reached through a forwarded port."""
+"""Connects to a Kubernetes deployment's server through a port forward."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,7 +18,7 @@ from sturdis.model.spec import Spec
 
 
 class Container(NamedTuple):
-    """The container of a server."""
+    """Identifies the container that a server runs in."""
 
     cluster: Cluster
     pod: Ref
@@ -52,7 +52,7 @@ class ReachedPod:
 
     @property
     def address(self) -> Address:
-        """The local socket that leads to the server, with credentials.
+        """The address of the forwarded local socket, including credentials.
 
         Raises:
             ClusterError: The password may not be read, or the port cannot be reached.

@@ -1,4 +1,4 @@
-"""A server that accepted our login: its kind, its addresses, and the checks of what it supports."""
+"""Describes an authenticated server: its kind, addresses and supported operations."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -33,27 +33,27 @@ class Reached:
     """Builds suggested commands for the same server."""
     kind: Kind
     origin: str
-    """Where its name came from, such as `REDIS_URL` or `the command line`."""
+    """The source of the address, such as `REDIS_URL` or `the command line`."""
     masters: tuple[Address, ...]
     """The servers to read for the whole data set: `address` alone, except in a Cluster."""
     unreached: Mapping[str, str] = field(default_factory=dict)
-    """The parts of a Cluster that `masters` lacks, each with the reason."""
+    """Unreachable parts of a Redis Cluster, each mapped to the reason."""
     slots: SlotMap | None = None
-    """The nodes of a Cluster, if they may be listed."""
+    """The Redis Cluster slot map, if the user is allowed to list the nodes."""
     replica_of: str = ""
     """HOST:PORT of its master, if it is a replica."""
     sentinels: Sentinels | None = None
     running: RunningUp | None = None
-    """The `up` that runs it, if there is one."""
+    """The `sturdis up` process that manages this server, if any."""
     container: "Container | None" = None
     """Its container, if it is in a pod."""
 
     def __iter__(self) -> Iterator[Any]:
-        """Unpack as the tuple that `verify.run.reach` has always yielded."""
+        """Unpack as (address, name, commands) for compatibility with `verify.run.reach`."""
         return iter((self.address, self.name, self.commands))
 
     def without_db(self) -> "Reached":
-        """Return the same server with all its databases."""
+        """Return a copy that is not restricted to a single database."""
         printed = self.commands.address
         return replace(
             self,
@@ -65,12 +65,12 @@ class Reached:
 
     @property
     def provider(self) -> providers.Provider | None:
-        """The managed service that runs it; None: none is recognised."""
+        """The managed service that hosts the server, or None if none is recognized."""
         return providers.of(self.address)
 
     @property
     def described(self) -> str:
-        """The server and where its name came from, for the plan of a change."""
+        """The server's name and the source of its address, as shown in a plan."""
         detail = ""
         if self.kind == "sentinel" and self.sentinels is not None:
             detail = f", the master of {self.sentinels.master_name}"
@@ -97,7 +97,7 @@ class Reached:
         return connect(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
     def require_master(self, verb: str) -> None:
-        """Refuse a replica, for a verb that writes.
+        """Raise an error if the server is a replica. Used by commands that write.
 
         Raises:
             TargetError: `target.replica`.
@@ -111,7 +111,7 @@ class Reached:
             )
 
     def require_one_server(self, verb: str, instead: str) -> None:
-        """Refuse a Redis Cluster, for a verb that would cover one node; `instead` is what to do.
+        """Reject a Redis Cluster for a single-server command, suggesting `instead` as the fix.
 
         Raises:
             TargetError: `target.cluster`.

@@ -1,4 +1,4 @@
-"""From a sentinel's address to its master."""
+"""Resolves a sentinel's address to its current master."""
 
 from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,7 +21,7 @@ Fields = Mapping[str, str]
 
 
 class Watched(NamedTuple):
-    """What a sentinel knows of one master."""
+    """A master as reported by its sentinels."""
 
     group: Sentinels
     master: Fields
@@ -57,7 +57,7 @@ def ask(found: ResolvedTarget, sentinel: Address) -> Watched:
 
 
 def _ask_peer(login_at: Address, master_name: str, peer: Fields) -> Fields:
-    """Return the master as another sentinel knows it; empty: that one cannot be asked."""
+    """Return another sentinel's view of the master, or an empty dict if it is unreachable."""
     if {"s_down", "disconnected"} & set(peer.get("flags", "").split(",")):
         return {}
     at = replace(login_at, host=peer.get("ip", ""), port=replies.number(peer, "port"), path="")
@@ -69,7 +69,7 @@ def _ask_peer(login_at: Address, master_name: str, peer: Fields) -> Fields:
 
 
 def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinels]:
-    """Log in to the master that a sentinel names; `sentinel` has the login that it accepted.
+    """Log in to the master reported by a sentinel. `sentinel` includes valid credentials.
 
     Raises:
         TargetError: `target.sentinel`: it is not clear which master is meant, or another server
@@ -79,7 +79,7 @@ def follow(found: ResolvedTarget, sentinel: Address) -> tuple[Identity, Sentinel
     name = str(sentinel.without_login())
     group, master, ids = ask(found, sentinel)
     host, port = master.get("ip", ""), replies.number(master, "port")
-    # The password may be the sentinel's alone.
+    # The password may apply only to the sentinel.
     address = replace(found.address, host=host, port=port, path="", password_offered=True)
     try:
         identity = login.identify(address)

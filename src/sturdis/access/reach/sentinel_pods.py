@@ -1,4 +1,4 @@
-"""The sentinels of a deployment in a cluster, and the pod of the master that they name."""
+"""Finds the master pod of a Kubernetes deployment by querying its sentinels."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ class Serving:
 
     place: ClusterDeployment
     sentinels: SentinelFacts | None = None
-    """None: the deployment has one server."""
+    """None for a single-server deployment."""
 
 
 def find_serving(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Serving:
@@ -69,7 +69,7 @@ def _ask(cluster: Cluster, spec: Spec, login: str | ClusterError | None) -> Sent
 
 
 def _names_of_addresses(cluster: Cluster, spec: Spec) -> Mapping[str, str]:
-    """Return the pod to which each Service's address leads, as far as they may be read."""
+    """Map each Service IP to its pod name, or return an empty dict if access is denied."""
     with suppress_codes("cluster.forbidden"):
         pod_by_ip = {}
         for number in metadata.pod_numbers(spec):

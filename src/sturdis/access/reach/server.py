@@ -36,7 +36,7 @@ __all__ = ["Reached", "at_address", "enter", "locate", "reach"]
 def locate(
     target: TargetRequest | str | None, *, reads_only: bool = False, redis_url: bool = False
 ) -> ResolvedTarget:
-    """Return the address that a request means, without connecting.
+    """Resolve a target request to an address, without connecting.
 
     Args:
         target: The request, or an address; None: STURDIS_TARGET, else the running `up`.
@@ -89,7 +89,8 @@ def _from_dotenv(request: TargetRequest, path: Path) -> ResolvedTarget:
 def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
     """Log in to a server that was located, or to its master if it is a sentinel.
 
-    Call it again for the master after a failover. `identity` spares the login if it was made.
+    Call this again after a failover to find the new master. Pass `identity` to reuse an earlier
+    login.
 
     Raises:
         TargetError: No Redis answers; `target.sentinel`.
@@ -109,7 +110,7 @@ def enter(found: ResolvedTarget, identity: Identity | None = None) -> Reached:
     named = replace(
         address, host=found.address.host, port=found.address.port, path=found.address.path
     )
-    # Only the login shows whether the lone word is a user or a password.
+    # Only logging in reveals whether a single value before the @ is a username or a password.
     if found.address.lone_user and commands.address:
         password_file = "-" if address.username is None else commands.password_file
         commands = replace(commands, address=str(named), password_file=password_file)
@@ -153,7 +154,7 @@ def reach(
     reads_only: bool = False,
     redis_url: bool = False,
 ) -> Iterator[Reached]:
-    """Yield a server at an address or in a pod; a forwarded port closes with the block.
+    """Connect to a server by address or in a pod, closing any port forward on exit.
 
     Raises:
         SturdisError: As for `at_address`.

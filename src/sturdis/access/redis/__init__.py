@@ -1,1 +1,1 @@
-"""The connection to a Redis or Valkey."""
+"""Low-level client code for Redis and Valkey servers."""

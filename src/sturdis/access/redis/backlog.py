@@ -1,4 +1,4 @@
-"""Whether a server has the memory for a replica.
+"""Checks whether a server has enough memory to accept a replica.
 
 When its first replica attaches, a server starts to keep the latest `repl-backlog-size` bytes of
 writes. They count against maxmemory, so they can make it evict jobs or refuse writes.
@@ -11,7 +11,7 @@ from sturdis.model.replies import counted_memory, number
 from sturdis.text.units import human_bytes
 
 RESERVE_BYTES = 1 << 20
-"""What must stay free beside the backlog, for the application's connections and next writes."""
+"""Memory to keep free beyond the backlog, for application connections and writes."""
 
 SMALLEST_BYTES = 64 << 10
 """A smaller backlog is not worth suggesting: every reconnection would need a full snapshot."""
@@ -27,7 +27,7 @@ class Shortfall(NamedTuple):
 
     @property
     def why(self) -> str:
-        """The sizes, and what would happen."""
+        """An explanation of the memory shortage and its consequences."""
         effect = "reject writes" if self.policy == "noeviction" else "evict keys"
         return (
             f"Redis would allocate a replication backlog of {human_bytes(self.backlog)} "
@@ -37,7 +37,7 @@ class Shortfall(NamedTuple):
 
     @property
     def fix(self) -> str:
-        """The settings that make it fit."""
+        """The suggested settings that would let the backlog fit in memory."""
         needed = self.maxmemory - self.free + self.backlog + 2 * RESERVE_BYTES
         raise_limit = f"raise maxmemory to at least {(needed >> 20) + 1}mb"
         smaller = (self.free - RESERVE_BYTES) // 2
@@ -47,7 +47,7 @@ class Shortfall(NamedTuple):
 
 
 def shortfall(info: Mapping[str, str]) -> Shortfall | None:
-    """Return why a replica must not attach; None if it may, or INFO does not show the sizes."""
+    """Return the memory shortfall for a new replica, or None if it fits or sizes are unknown."""
     maxmemory = number(info, "maxmemory")
     backlog = number(info, "repl_backlog_size")
     if not maxmemory or not backlog:

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 LONGEST_REPLY = 256 << 20
-"""Most bytes of one reply: a list of a million jobs takes 40 MB."""
+"""Maximum size of a reply. A list of a million jobs takes 40 MB."""
 
 REPLY_LIFE = 30.0
 """Longest time from a reply's first byte to its last, in seconds."""
@@ -21,7 +21,7 @@ class UnboundedReplyError(Exception):
 
 
 class BoundedSocket:
-    """Passes on what `inner` receives, within the limits of one reply.
+    """Wraps a socket and enforces size and time limits on each reply.
 
     The wait for a reply's first byte is not limited here: some commands block.
     """
@@ -38,7 +38,7 @@ class BoundedSocket:
         self.begin_reply()
 
     def begin_reply(self) -> None:
-        """Count anew: what is received from now on belongs to the next reply."""
+        """Reset the size and time limits for the next reply."""
         BoundedSocket.replies += 1
         self._received = 0
         self._end: float | None = None

@@ -1,4 +1,4 @@
-"""Measures what commands would return, and sends only as many at once as the server has room for.
+"""Estimates reply sizes and batches commands to fit the server's free memory.
 
 Sizes are uneven, so nothing is sampled: the bound for a part of a key is the size of the whole key.
 """
@@ -31,28 +31,28 @@ LONG_FIELDS = (b"data", b"failedReason", b"opts", b"progress", b"returnvalue", b
 """A job's fields that are often large. They are always measured."""
 
 NAME_FIELDS = (b"name", b"deid", b"defa", b"nrjid", b"parent", b"parentKey", b"pb", b"rjk")
-"""Its other fields with text from the application, for where the whole job cannot be measured."""
+"""Other application-defined fields, measured when the whole job cannot be."""
 
 SHORT_FIELDS = (
     b"atm", b"ats", b"attemptsMade", b"concurrency", b"delay", b"duration", b"endDate", b"every",
     b"finishedOn", b"ic", b"limit", b"max", b"opts.maxLenEvents", b"paused", b"priority",
     b"processedOn", b"stalledCounter", b"stc", b"timestamp", b"version",
 )  # fmt: skip
-"""The numbers that BullMQ writes. Where memory is short, all other fields are measured."""
+"""Numeric fields written by BullMQ. All other fields are measured when memory is low."""
 
 LONG_KEYS = (":logs", ":processed", ":failed")
-"""The suffixes of the lists and hashes that do: logs, and the outcomes of a parent's children."""
+"""Suffixes of keys that can be large: job logs and the results of child jobs."""
 
 ENTRY_BYTES = 128
 """The allowance for an id, a key's name, a job's numbers, or the framing of an event."""
 
 CLIENT_BYTES = 600
-"""A line of CLIENT LIST."""
+"""Estimated size of one line of CLIENT LIST output."""
 
 FRESH_SECONDS = 1.0
 
 LARGE_BYTES = 256 << 10
-"""From this size on, a reply may be the reason why the server closed the connection."""
+"""Replies of at least this size may cause the server to close the connection."""
 
 SMALLEST_RETRY = 64 << 10
 """Rejected replies do not reduce a batch below this size."""
@@ -70,7 +70,7 @@ _SHORT_FIELDS = frozenset((*SHORT_FIELDS, *map(bytes.decode, SHORT_FIELDS)))
 
 @dataclass
 class Budget:
-    """What a connection has learned about its server."""
+    """Per-connection cache of the server's memory usage, capabilities and reply limits."""
 
     memory: dict[str, str]
     """The fields of INFO."""
@@ -78,7 +78,7 @@ class Budget:
     has_usage: bool = True
     """Whether MEMORY USAGE may work. Some providers and users lack it."""
     script_commands: tuple[str, ...] = ("EVAL_RO", "EVAL")
-    """Those that have not been refused. Redis 6 has only the second."""
+    """Script commands that the server has not rejected. Redis 6 supports only EVAL."""
     purpose: Purpose = "look"
     has_tried_no_touch: bool = False
     """Whether CLIENT NO-TOUCH was sent. The connection remembers whether it was accepted."""
@@ -87,7 +87,7 @@ class Budget:
     largest_batch: float = math.inf
     """Half the size of the last batch that the server rejected."""
     largest_entry: float = math.inf
-    """The same for a single event or log line."""
+    """Like `largest_batch`, but for a single event or log line."""
 
 
 _BUDGETS: WeakKeyDictionary[Connection, Budget] = WeakKeyDictionary()
@@ -99,12 +99,12 @@ def of(link: Connection) -> Budget:
 
 
 def forget(link: Connection) -> None:
-    """Discard what was learned on a connection that now leads to a server anew."""
+    """Discard a connection's cached server information when it reconnects."""
     _BUDGETS.pop(link, None)
 
 
 def room(link: Connection) -> Room:
-    """Return the limits of a server; of the fullest one, if commands have been redirected."""
+    """Return the reply limits, using the most constrained node if commands were redirected."""
     rooms = []
     for node in (link, *getattr(link, "other_nodes", ())):
         budget = of(node)
@@ -197,7 +197,7 @@ def send(
 
 
 def sizes(link: Connection, commands: Sequence[Command]) -> list[float]:
-    """Return the most bytes that the reply to each command can have; 0 if it is always short."""
+    """Return an upper bound in bytes for each reply, or 0 if it is always small."""
     budget, probes = _prepared(link), {}
     # Measuring every field takes more commands, and is needless while all the data would fit.
     limits = room_of(budget.memory)
@@ -287,7 +287,7 @@ def _bound(link: Connection, command: Command, measures: Sequence[Reply]) -> flo
 
 
 def _allowance(link: Connection, command: Command) -> float:
-    """Return the bytes of a reply without data of the application."""
+    """Estimate the size in bytes of a reply that contains no application data."""
     if command[:2] == ("CLIENT", "LIST") and room(link).batch < MAX_BYTES:
         return CLIENT_BYTES * infos.number(_info(link, "clients"), "connected_clients")
     name, size = _SIZED[command[0]], 0.0

@@ -1,6 +1,6 @@
 """A connection to Redis that returns replies as plain values and raises Sturdis errors.
 
-It speaks through hiredis. redis-py would take longer to import than most verbs take to run.
+Uses hiredis directly, because importing redis-py takes longer than most commands take to run.
 """
 
 import math
@@ -41,7 +41,7 @@ from sturdis.text.units import printable
 
 
 def sentinel(address: Address, commands: Commands) -> TargetError:
-    """Return the error that a Sentinel answers at the address."""
+    """Build the error for an address that points to a Sentinel instead of a data server."""
     return TargetError(
         "target.sentinel",
         f"{address} is a Sentinel, not a data server",
@@ -52,7 +52,7 @@ def sentinel(address: Address, commands: Commands) -> TargetError:
 
 
 def allowed(reply: Reply, refusal: str, do: str) -> Reply:
-    """Return a reply that is no error.
+    """Return the reply, or raise an exception if it is an error.
 
     Raises:
         TargetError: `target.not_allowed`, with `refusal` as what is wrong.
@@ -63,16 +63,16 @@ def allowed(reply: Reply, refusal: str, do: str) -> Reply:
 
 
 REPLY_SECONDS = 5.0
-"""Longest wait for a reply, unless the command blocks."""
+"""Reply timeout for non-blocking commands."""
 
 LINK_SECONDS = 60.0
 """Maximum lifetime in seconds of a connection of `verify`, however slowly replies arrive."""
 
 READ_BYTES = 64 << 10
-"""Most bytes that are read at once."""
+"""Size of the socket read buffer."""
 
 INCOMPLETE = object()
-"""What hiredis returns while a reply has not arrived whole."""
+"""Sentinel value that hiredis returns until a complete reply has arrived."""
 
 SET_NAME = ("HELLO", "2", "SETNAME", CLIENT_NAME)
 """Unlike CLIENT SETNAME, HELLO is open to every user."""
@@ -262,7 +262,7 @@ class Link(AbstractContextManager["Link"]):
                 allowed(reply, "cannot turn off CLIENT NO-TOUCH", "run the command again")
 
     def call_many(self, commands: Sequence[tuple[bytes | int, ...]]) -> list[Any]:
-        """Do as `call_all` with less CPU, for thousands of commands with scalar replies.
+        """Like `call_all`, but uses less CPU for thousands of commands with scalar replies.
 
         Raises:
             TargetError: `target.silent` or `target.lost`.
@@ -372,7 +372,7 @@ class Link(AbstractContextManager["Link"]):
 
     @contextmanager
     def _translated(self) -> Iterator[None]:
-        """Convert socket errors to ours and close the link, as a late reply would desync it."""
+        """Translate socket errors and close the connection, as a late reply would desync it."""
         try:
             yield
         except (OSError, MemoryError, UnboundedReplyError, hiredis.ProtocolError) as error:
@@ -469,7 +469,7 @@ Fact = TypeVar("Fact")
 
 
 AT_ONCE = 1_000
-"""Most commands that are sent at once: other clients wait about 1 ms for them."""
+"""Maximum commands per pipeline. This blocks other clients for about 1 ms."""
 
 
 class RefusedError(Exception):
@@ -492,7 +492,7 @@ def ask(
 ) -> list[Reply]:
     """Return the replies to any number of commands, within the server's budget for replies.
 
-    Without `measure`, the caller has seen to that.
+    Pass `measure=False` if you have already checked that the replies fit.
 
     Raises:
         RefusedError: As for `checked`.
@@ -518,7 +518,7 @@ def _scores_one_by_one(connection: Connection, zmscore: Command) -> Reply:
 
 
 def checked(command: Command, reply: Reply) -> Reply:
-    """Return the reply to a command.
+    """Return a command's reply, raising an exception if the command failed.
 
     Raises:
         NoRoomError: The command was not sent.
@@ -573,7 +573,7 @@ def seen(look: Callable[[], Fact]) -> Fact | Unseen:
 
 
 KEYS_A_STEP = 1000
-"""SCAN's default COUNT here: the number of keys that one call examines."""
+"""Default number of keys examined per SCAN call."""
 
 
 def steps(link: Connection, *words: str, at_once: int = KEYS_A_STEP) -> Iterator[list[bytes]]:

@@ -24,7 +24,7 @@ class Redirect(NamedTuple):
 
 
 def redirect_of(reply: Reply) -> Redirect | None:
-    """Parse `MOVED 3999 10.0.0.2:6379` or `ASK …`; None: any other reply."""
+    """Parse a redirect such as `MOVED 3999 10.0.0.2:6379`, or return None for other replies."""
     if not isinstance(reply, ErrorReply):
         return None
     match reply.text.split(" "):
@@ -42,7 +42,7 @@ def _is_open_after(command: Command, *, was_open: bool) -> bool:
 
 
 def units(commands: Sequence[Command]) -> Iterator[range]:
-    """Yield the positions of each command, or of each whole MULTI … EXEC."""
+    """Yield the index range of each standalone command or MULTI/EXEC block."""
     start, in_transaction = 0, False
     for position, command in enumerate(commands):
         in_transaction = _is_open_after(command, was_open=in_transaction)
@@ -52,7 +52,7 @@ def units(commands: Sequence[Command]) -> Iterator[range]:
 
 
 class ClusterLink(Link):
-    """A `Link` whose `call` and `call_all` send redirected commands to the node that is named.
+    """A `Link` that follows Redis Cluster redirects in `call` and `call_all`.
 
     A redirected command has not run, so it is safe to send again; the same holds for a whole
     transaction within one `call_all`. Commands without keys, such as SCAN, stay on this node.
@@ -67,7 +67,7 @@ class ClusterLink(Link):
     ) -> None:
         self._nodes: dict[tuple[str, int], Link] = {}
         self._is_in_transaction = False
-        """Whether a MULTI of an earlier call is open: what it queues must not run elsewhere."""
+        """Whether an earlier call left a MULTI open. Queued commands must not be redirected."""
         super().__init__(address, reply_seconds=reply_seconds, life_seconds=life_seconds)
 
     @property

@@ -10,7 +10,7 @@ from sturdis.model.replies import text
 
 
 def whole_info(link: Link) -> Mapping[str, str] | Unseen:
-    """Return INFO of any server with Persistence, which Dragonfly only shows on request."""
+    """Return INFO including the persistence section, which Dragonfly omits by default."""
     fields = info(link)
     if isinstance(fields, Unseen) or not servers.is_dragonfly(fields):
         return fields

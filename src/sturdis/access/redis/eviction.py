@@ -20,7 +20,7 @@ TOUCH: Command = ("CLIENT", "NO-TOUCH", "OFF")
 NO_TOUCH_SINCE = (7, 2)
 
 NEARLY_FULL = 0.75
-"""The share of maxmemory from which evictions are expected before other reads restore the order."""
+"""Fraction of maxmemory above which evictions may start before the access order recovers."""
 
 _KEY_READS = frozenset({
     "DUMP", "EVAL_RO", "EXISTS", "GET", "HEXISTS", "HGET", "HGETALL", "HKEYS", "HLEN", "HMGET",

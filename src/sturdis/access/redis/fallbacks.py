@@ -15,7 +15,7 @@ ELEMENTS = 20
 """Number of elements sampled to estimate a key's size; enough for all fields of a job."""
 
 SMALL_HASH = 100
-"""The most fields that a hash may have for all its field names to be read at once."""
+"""Maximum number of fields for which a hash's field names are read with a single HKEYS."""
 
 KEY_BYTES, ELEMENT_BYTES = 64, 4
 """Approximate overhead in bytes of a key and of an element."""
@@ -42,7 +42,7 @@ def key_sizes(link: Connection, keys: Sequence[Key], samples: int = 5) -> list[i
 
 
 def lacks_command(reply: Reply) -> bool:
-    """Return whether a reply refuses the command itself, whatever its keys."""
+    """Return whether an error rejects the command itself rather than access to a key."""
     return (
         isinstance(reply, ErrorReply)
         and reply.withheld
@@ -51,7 +51,7 @@ def lacks_command(reply: Reply) -> bool:
 
 
 def estimated_sizes(link: Connection, keys: Sequence[Key]) -> list[int]:
-    """Return the bytes of each key by a sample of its elements; 0 if it cannot be read."""
+    """Estimate each key's size in bytes by sampling its elements. Unreadable keys count as 0."""
     kinds = dict(zip(keys, link.call_all([("TYPE", key) for key in keys]), strict=True))
     existing = [key for key, kind in kinds.items() if kind in LENGTHS]
     lengths = link.call_all([(LENGTHS[kinds[key]], key) for key in existing])
@@ -142,7 +142,7 @@ def _strings(reply: Reply) -> Iterator[bytes]:
 
 
 def other_connections(link: Link) -> int | None:
-    """Return how many connections INFO counts besides `link`; None: it does not say."""
+    """Return the number of other client connections, or None if INFO does not report it."""
     fields = info(link, "clients")
     if isinstance(fields, Unseen) or "connected_clients" not in fields:
         return None

@@ -35,7 +35,7 @@ class ForeignChanges(AbstractContextManager["ForeignChanges"]):
         self._listener.close()
 
     def keys(self) -> set[bytes] | None:
-        """Return the keys that others have changed so far, in any database; None: not known."""
+        """Return the keys changed by other clients in any database, or None if unknown."""
         try:
             self._is_known = self._is_known and self._drain()
         except TargetError:

@@ -21,14 +21,14 @@ USUAL_COMMANDS = (
     "xlen", "xrange", "xread", "xrevrange", "zcard", "zcount", "zmscore", "zrange", "zrevrange",
     "zscan",
 )  # fmt: skip
-"""What Sturdis sends to examine and export queues, as INFO latencystats names it."""
+"""Commands used to inspect and export queues, as named in INFO latencystats."""
 
 FEW_HISTOGRAMS = 12
-"""With fewer missing, Sturdis has been here before, and has had no use for the others."""
+"""If fewer histograms are missing, Sturdis has run before without needing those commands."""
 
 
 class NearlyFullError(TargetError):
-    """Further commands could make the server evict keys. `info` is what it has reported so far."""
+    """Raised when further commands could cause evictions. `info` holds the INFO fields."""
 
     def __init__(self, what: str, *, why: str, do: str, info: Mapping[str, str]) -> None:
         super().__init__("target.nearly_full", what, why=why, do=do)
@@ -44,7 +44,7 @@ def may_not_fit(info: Mapping[str, str]) -> bool:
 
 
 def risk(info: Mapping[str, str], latencystats: Mapping[str, str]) -> EvictionRisk:
-    """Return what the missing histograms would do to a server with a maxmemory."""
+    """Assess whether allocating the missing histograms could exceed maxmemory."""
     if not latencystats:  # the server has no latency tracking, or it is off
         return EvictionRisk()
     missing = sum(f"latency_percentiles_usec_{name}" not in latencystats for name in USUAL_COMMANDS)

@@ -10,7 +10,7 @@ from sturdis.model.facts import Unseen
 def databases(link: Link) -> list[int | None]:
     """Return the databases with keys. The connection's own comes first, as None.
 
-    If INFO is refused, it is the only one.
+    If INFO is rejected, only the connection's own database is returned.
     """
     answer = info(link, "keyspace")
     names = () if isinstance(answer, Unseen) else answer

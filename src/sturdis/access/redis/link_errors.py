@@ -1,4 +1,4 @@
-"""The errors of a connection to Redis."""
+"""Builds user-facing errors for failed Redis connections."""
 
 from sturdis.access.redis import tls
 from sturdis.errors import AccessError, TargetError
@@ -14,11 +14,10 @@ PROTECTED = "DENIED"
 """Prefix of the error with which a server in protected mode rejects a connection."""
 
 CONNECT_SECONDS = 3.0
-"""Longest wait for a connection."""
 
 
 def unreachable(address: Address, error: OSError) -> TargetError:
-    """Return the error that there is no connection."""
+    """Build the error for a connection that could not be established."""
     if isinstance(error, TimeoutError):
         reason = f"the connection timed out after {CONNECT_SECONDS:.0f}s"
     else:
@@ -33,7 +32,7 @@ def unreachable(address: Address, error: OSError) -> TargetError:
 
 
 def login_refused(address: Address, reply: ErrorReply) -> AccessError:
-    """Return the error that the user name or password is refused."""
+    """Build the error for a rejected username or password."""
     user = "unix://USER@/PATH" if address.path else "redis://USER@HOST:PORT"
     return AccessError(
         "access.denied",
@@ -55,7 +54,7 @@ def _password_hint(password: str) -> str:
 
 
 def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
-    """Return the error that the server accepted the connection, but refused its first commands."""
+    """Build the error for a server that rejected the connection setup commands."""
     return TargetError(
         "target.refused",
         f"{address} rejected the connection setup",
@@ -68,7 +67,7 @@ def connection_refused(address: Address, reply: ErrorReply) -> TargetError:
 
 
 def quota_used_up(address: Address, reply: ErrorReply) -> TargetError:
-    """Return the error that the provider refuses commands until its quota renews."""
+    """Build the error for an exhausted provider command quota."""
     return TargetError(
         "target.quota",
         f"{address} is rejecting commands: your plan's quota is used up",
@@ -78,7 +77,7 @@ def quota_used_up(address: Address, reply: ErrorReply) -> TargetError:
 
 
 def not_heard(address: Address, why: str) -> TargetError:
-    """Return the error that something listens at the address, but does not answer as Redis."""
+    """Build the error for a peer that accepts connections but does not respond like Redis."""
     return TargetError(
         "target.silent",
         f"{address} accepts connections but does not respond like a Redis server",
@@ -90,7 +89,7 @@ def not_heard(address: Address, why: str) -> TargetError:
 
 
 def connection_lost(address: Address, why: str) -> TargetError:
-    """Return the error that an open connection broke."""
+    """Build the error for an established connection that was lost."""
     if why.startswith(TOO_MANY):
         return TargetError(
             "target.lost",
@@ -118,7 +117,7 @@ def connection_lost(address: Address, why: str) -> TargetError:
 
 
 def connection_closed(address: Address, why: str) -> TargetError:
-    """Return the error that the other side closed the connection before any reply."""
+    """Build the error for a connection that the server closed before its first reply."""
     if address.tls is not None:
         return tls.refused_certificate(address, why)
     return tls.expected(address) or connection_lost(address, why)

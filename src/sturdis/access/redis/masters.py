@@ -1,4 +1,4 @@
-"""Connections to every master of a Redis Cluster; any other server is its own only master."""
+"""Manages connections to all masters of a Redis Cluster, or to a standalone server."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -20,11 +20,11 @@ _T = TypeVar("_T")
 
 
 class Masters(AbstractContextManager["Masters"]):
-    """One connection to each master that holds keys of the server behind `link`.
+    """A connection to each master of the deployment that `link` is connected to.
 
-    Commands without a key (SCAN, INFO, CLIENT LIST, our scripts) are never redirected, so each
-    master must be asked itself. A master that fails is dropped, and named in `failures`. `link`
-    stays the caller's to close. With `one_node` the target is that node alone.
+    Keyless commands (SCAN, INFO, CLIENT LIST, our scripts) are never redirected, so each master
+    must be queried directly. A master that fails is dropped and recorded in `failures`. The caller
+    is responsible for closing `link`. With `one_node`, only that node is used.
 
     Raises:
         TargetError: The server behind `link` does not answer.
@@ -33,7 +33,7 @@ class Masters(AbstractContextManager["Masters"]):
     def __init__(self, link: Link, *, one_node: bool = False) -> None:
         self.entry = link
         self.links: dict[str, Link] = {}
-        """The masters that answer, by HOST:PORT; a server outside a cluster has the empty name."""
+        """Reachable masters by HOST:PORT. A standalone server uses an empty string as its key."""
         self.failures: dict[str, str] = {}
         """A message for each master that cannot be used, by HOST:PORT."""
         self._slots: slots.SlotMap | None = None
@@ -58,7 +58,7 @@ class Masters(AbstractContextManager["Masters"]):
 
     @property
     def count(self) -> int:
-        """How many masters there are, with those that failed."""
+        """The total number of masters, including failed ones."""
         return len(self.links) + len(self.failures) - self.unlisted
 
     def name_of(self, queue: Queue) -> str:
@@ -67,7 +67,7 @@ class Masters(AbstractContextManager["Masters"]):
         return node.address if node else next(iter(self.links), "")
 
     def is_on(self, name: str, queue: Queue) -> bool:
-        """Return whether the master of this name has a queue's keys."""
+        """Return whether the given master stores a queue's keys."""
         return self.name_of(queue) == name
 
     def failure_of(self, queue: Queue) -> str:
@@ -92,9 +92,9 @@ class Masters(AbstractContextManager["Masters"]):
         return self.links[name]
 
     def split(self, queues: Iterable[Queue]) -> dict[str, list[Queue]]:
-        """Return queues by the name of their master, without those of masters that failed.
+        """Group queues by master, omitting queues whose master has failed.
 
-        The keys of a name without a hash tag are on all masters.
+        A queue without a hash tag has its keys spread across all masters.
         """
         by_master: dict[str, list[Queue]] = {name: [] for name in self.links}
         for queue in queues:

@@ -29,10 +29,10 @@ _READS = frozenset((
 """The commands that are safe to send twice."""
 
 _TOO_LARGE = re.compile(r"size (limit )?exceeded|exceeds? .*size|too (large|big)", re.IGNORECASE)
-"""How providers refuse a reply, such as Upstash with `max request size exceeded`."""
+"""Matches provider size-limit errors, such as Upstash's `max request size exceeded`."""
 
 _CLOSED_FOR_SIZE = ("evicted_clients", "client_output_buffer_limit_disconnections")
-"""Counters of INFO. Servers before Redis 7.2 lack one or both."""
+"""INFO counters of size-related disconnects. Redis before 7.2 lacks one or both."""
 
 
 class Connection(Protocol):
@@ -119,7 +119,7 @@ class Sender:
 
 
 def _info_after_reopening(link: _Reopenable) -> dict[str, str]:
-    """Connect again and return the fields of INFO; none if that fails."""
+    """Reconnect and return the INFO fields, or an empty dict on failure."""
     try:
         return infos.parse(text(link.call_all([("INFO",)])[0])) if link.reopen() else {}
     except SturdisError:

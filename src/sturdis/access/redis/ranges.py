@@ -1,4 +1,4 @@
-"""Reads a stream or a list that is larger than a reply may be, in pages that fit.
+"""Pages through streams and lists that are too large for a single reply.
 
 No command returns the size of one entry, so a script measures them. Without scripts, entries are
 read one by one, and only if the server has room for the largest that the key could hold.
@@ -17,7 +17,7 @@ from sturdis.model.replies import Command, ErrorReply, Reply
 SCRIPT = pkgutil.get_data("sturdis", "access/redis/ranges.lua") or b""
 
 PAGE_BYTES = 256 << 10
-"""What one run of the script reads, unless a single entry has more: other clients wait for it."""
+"""Size limit per script call, to avoid blocking other clients. One entry may exceed it."""
 
 
 class Page(NamedTuple):

@@ -17,10 +17,10 @@ logger = Logger(__name__)
 
 
 KEPT_REPLY_SECONDS = 1.0
-"""Longest wait for a reply: Prometheus allows 10 s for a scrape."""
+"""Reply timeout, kept well below the 10 s that Prometheus allows for a scrape."""
 
 AT_ONCE = 1_000
-"""Most commands that are sent at once: other clients wait about 1 ms for them."""
+"""Maximum commands per pipeline. This blocks other clients for about 1 ms."""
 
 
 class ReconnectingLink:

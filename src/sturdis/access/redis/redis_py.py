@@ -55,7 +55,7 @@ def options(address: Address) -> dict[str, Any]:
 
 
 def error_line(error: Exception) -> str:
-    """Return a server's whole error reply, of which the client removes the first word."""
+    """Return the full error reply, restoring the error code that redis-py strips."""
     code = getattr(error, "status_code", None)
     text = str(error)
     return text if not code or text.startswith(f"{code} ") else f"{code} {text}"

@@ -51,7 +51,7 @@ class RequestLog:
     def received(self, *replies: object) -> None:
         """Count the next replies."""
         for reply in replies:
-            # Pub/Sub messages answer no command.
+            # Pub/Sub messages are not replies to a command.
             if not self._batches:
                 return
             batch = self._batches[0]

@@ -50,6 +50,6 @@ def _await_end(look: Look, tell: Callable[[dict[str, str]], None]) -> None:
 
 
 def failure(info: dict[str, str]) -> str:
-    """Return why the last rewrite failed, from the fields of INFO; empty: it did not."""
+    """Return the last rewrite's error from INFO, or an empty string if it succeeded."""
     status = info.get("aof_last_bgrewrite_status")
     return "" if status == "ok" else f"aof_last_bgrewrite_status is {status}"

@@ -1,4 +1,4 @@
-"""Decides how many bytes a server may be asked for: docs/decisions/queues.md#reply-sizes.
+"""Computes safe reply sizes for a server. See docs/decisions/queues.md#reply-sizes.
 
 A reply counts against `maxmemory` until it is sent. One that is too large makes the server evict
 keys, or refuse the application's writes.
@@ -11,26 +11,26 @@ from typing import Literal, NamedTuple
 from sturdis.model.replies import counted_memory, number, parts
 
 MIN_BYTES = 16 << 10
-"""The reply buffer that every connection gets anyway."""
+"""Size of the reply buffer that the server allocates for every connection."""
 
 MAX_BYTES = 8 << 20
 """Upstash refuses a reply of 10 MB."""
 
 BATCH_SHARE = 1 / 6
-"""The share of the free memory for several items at once."""
+"""Fraction of free memory that a batch of items may use."""
 
 ITEM_SHARE = 1 / 3
-"""The share for an item that cannot be read in parts.
+"""Fraction of free memory allowed for a single item that cannot be split.
 
 A second Sturdis process may ask for as much at the same time, and the allocator adds up to 25%.
 """
 
 CLIENT_BATCH_SHARE = 1 / 4
 CLIENT_ITEM_SHARE = 3 / 4
-"""The same shares of a limit on client buffers. Exceeding that only closes our own connection."""
+"""Usable fractions of the client buffer limit. Exceeding it only closes our connection."""
 
 FULL_BYTES = 256 << 10
-"""With less free memory, a server is full: a few new connections take as much."""
+"""A server with less free memory counts as full, since a few new connections use this much."""
 
 LARGEST_ITEM = 32 << 20
 """The size that is assumed for an event or a log line that cannot be measured."""
@@ -44,11 +44,11 @@ class Room(NamedTuple):
     """The limits for the replies of one server, in bytes."""
 
     item: float
-    """For a job, an event or a log line that is read by itself."""
+    """Limit for a single job, event or log line."""
     batch: int
-    """For several of them, in one command or one pipeline."""
+    """Limit for multiple items read in one command or pipeline."""
     used: float
-    """What the server holds, and so the most that a key can have; infinite if it does not say."""
+    """The server's used memory, which bounds the size of any key. Infinite if unknown."""
 
     @property
     def fits_any_item(self) -> bool:
@@ -119,7 +119,7 @@ def client_limit(settings: Mapping[str, str], maxmemory: int) -> float:
 
 
 def batches(sizes: Sequence[float], limit: int) -> Iterator[slice]:
-    """Split items into runs of at most `limit` bytes. A larger item is a run by itself."""
+    """Split items into batches of at most `limit` bytes. A larger item gets its own batch."""
     start, total = 0, 0.0
     for index, size in enumerate(sizes):
         if index > start and total + size > limit:

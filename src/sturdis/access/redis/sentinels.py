@@ -18,18 +18,18 @@ from sturdis.model.replies import Reply
 from sturdis.model.target import ResolvedTarget
 
 SENTINEL_SECONDS = 2.0
-"""Longest wait for a sentinel's reply."""
+"""Timeout for a sentinel's reply."""
 
 
 class SentinelLinks:
-    """Connections to the sentinels of one deployment, which need not all answer."""
+    """Connections to a deployment's sentinels, some of which may be unreachable."""
 
     def __init__(self, master_name: str, sentinels: Sequence[Address]) -> None:
         self._name = master_name
         self._links = [ReconnectingLink(address) for address in sentinels]
 
     def master(self) -> tuple[str, int] | None:
-        """Return host and port of the master that the sentinels name; None: none answers."""
+        """Return the master's host and port, or None if no sentinel responds."""
         views = (ask_master(partial(_ask, link), self._name) for link in self._links)
         return place(choose_master(views))
 
@@ -45,7 +45,7 @@ class SentinelLinks:
 
 
 def ask_master(call: Callable[..., Reply], master_name: str) -> dict[str, str]:
-    """Return the fields of a master as one sentinel knows it; empty: it does not say.
+    """Return one sentinel's view of a master, or an empty dict if it reports none.
 
     Args:
         call: Sends the words of a command to the sentinel.
@@ -73,7 +73,7 @@ def place(master: Mapping[str, str]) -> tuple[str, int] | None:
 
 
 def named_in(views: Iterable[SentinelView]) -> str | None:
-    """Return the master that these sentinels name; None: none of them names one."""
+    """Return the master reported by these sentinels, or None if they report none."""
     return election.named_master([(view.epoch, view.master) for view in views if view.master])
 
 
@@ -106,14 +106,14 @@ def find(found: ResolvedTarget) -> tuple[ResolvedTarget, Sentinels | None]:
 
 
 def is_sentinel(info: Mapping[str, str] | Unseen) -> bool:
-    """Return whether INFO is that of a sentinel."""
+    """Return whether the INFO fields come from a sentinel."""
     if isinstance(info, Unseen):
         return False
     return "sentinel" in (info.get("redis_mode"), info.get("server_mode"))  # Redis', Valkey's
 
 
 def observe(sentinels: Sentinels | None, master: Address) -> SentinelFacts | None:
-    """Ask all sentinels about their master; `master` has the login for them too."""
+    """Query all sentinels about their master, using the credentials in `master`."""
     if sentinels is None:
         return None
     views: list[SentinelView] = []
@@ -144,7 +144,7 @@ def ask(
     except SturdisError as error:
         return SentinelView(name, trouble=error.why), ()
     master = f"{named['ip']}:{named['port']}" if "ip" in named else ""
-    # An archiver follows the master with port 0. It is no server, and sentinels never forget it.
+    # Skip backup processes, which replicate with port 0 and stay in the sentinels' lists forever.
     replicas = tuple(_replica(entry) for entry in entries if fields(entry).get("port") != "0")
     down_after = replies.number(named, "down-after-milliseconds")
     epoch = replies.number(named, "config-epoch")
@@ -177,6 +177,6 @@ def _ask(link: ReconnectingLink, *command: str) -> Reply:
 
 
 def fields(reply: Reply) -> dict[str, str]:
-    """Return the fields of a server or sentinel as a sentinel lists them; empty: an error."""
+    """Parse a sentinel's field-value reply into a dict, which is empty for an error reply."""
     words = replies.texts(reply)
     return dict(zip(words[::2], words[1::2], strict=False))

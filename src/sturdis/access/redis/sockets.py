@@ -13,7 +13,7 @@ logger = Logger(__name__)
 
 
 def connect(address: Address) -> socket.socket:
-    """Return a socket that is connected to the address, with TLS where that is asked for."""
+    """Open a socket to the address, using TLS if requested."""
     context = None if address.tls is None else tls.context(address.tls)
     with TimedRequest(logger, "connect to", address.without_login()):
         try:

@@ -9,7 +9,7 @@ from sturdis.errors import TargetError, UsageError
 from sturdis.model.address import Address, Tls
 
 ASK_SECONDS = 2.0
-"""Longest wait when testing whether the server uses TLS."""
+"""Timeout for probing whether the server uses TLS."""
 
 
 def context(tls: Tls) -> ssl.SSLContext:
@@ -107,7 +107,7 @@ def _distrusted(address: Address, error: ssl.SSLCertVerificationError) -> Target
 
 
 def refused_certificate(address: Address, why: str) -> TargetError:
-    """Return the error that the server disconnected when it checked the client's certificate."""
+    """Build the error for a disconnect during client certificate verification."""
     cert = address.tls.cert if address.tls else None
     sent = (
         f"The client certificate was {cert}"
@@ -124,7 +124,7 @@ def refused_certificate(address: Address, why: str) -> TargetError:
 
 
 def expected(address: Address) -> TargetError | None:
-    """Return the error for a server that expects TLS and was addressed without, else None."""
+    """Return an error if the server requires TLS but the address does not use it, else None."""
     if address.tls is not None or address.path or not _speaks_tls(address):
         return None
     return _other_scheme(address, "expects TLS", "rediss://")
@@ -157,7 +157,7 @@ def _speaks_tls(address: Address) -> bool:
 
 
 def _speaks_plain(address: Address) -> bool:
-    """Return whether a PING without TLS is answered as by Redis. No password is sent."""
+    """Return whether a plaintext PING gets a Redis reply. No password is sent."""
     with suppress(OSError), _connected(address) as plain:
         plain.sendall(b"PING\r\n")
         return plain.recv(64)[:1] in (b"+", b"-")

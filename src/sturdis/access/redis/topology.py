@@ -1,4 +1,4 @@
-"""From one node of a Redis Cluster to all of its masters."""
+"""Discovers all masters of a Redis Cluster from a single node."""
 
 from dataclasses import replace
 from typing import NamedTuple

@@ -1,4 +1,4 @@
-"""`sturdis archive`: `main.py` defines the command."""
+"""The `sturdis archive` command group, defined in `main.py`."""
 
 from sturdis import former
 

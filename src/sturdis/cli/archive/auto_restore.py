@@ -32,7 +32,10 @@ def running(
     program: str | None,
     max_unobserved: float | None = None,
 ) -> Iterator[AutoRestorer]:
-    """Restore automatically during the block. The restorer must get the backup's notices."""
+    """Run the automatic restorer for the duration of the block.
+
+    The caller must forward the backup's notices to the restorer.
+    """
     limit_ms = decision.MAX_UNOBSERVED_MS if max_unobserved is None else 1000 * max_unobserved
     if limit_ms > decision.MAX_AGE_MS:
         longest = units.lasting(decision.MAX_AGE_MS / 1000)

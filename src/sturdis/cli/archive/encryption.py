@@ -1,4 +1,4 @@
-"""What `archive status` prints about a store's encryption keys."""
+"""Format the encryption details shown by `archive status`."""
 
 from collections.abc import Iterator
 
@@ -21,7 +21,10 @@ def values(store: Store) -> dict[str, object]:
 
 
 def summary(store: Store) -> str:
-    """Return the status field on encryption; empty for an unencrypted store without a given key."""
+    """Format the encryption field of the status screen.
+
+    Return an empty string if the backup is unencrypted and no key was provided.
+    """
     if (coverage := encryption.coverage(store)) is not None:
         return f"encrypted for {', '.join(coverage.recipients)}"
     is_expected = encryption.has_keys(store)

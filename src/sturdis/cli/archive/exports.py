@@ -42,10 +42,10 @@ def run(
     listener: Callable[[object], None] = lambda _notice: None,
     **options: Any,
 ) -> None:
-    """Export a server until a signal comes.
+    """Back up a server in export mode until a stop signal is received.
 
-    `metrics` is the host and port to serve them at. `listener` gets each notice after it is
-    printed, and `options` are those of `Exporter`.
+    `metrics` is the host and port of the metrics endpoint. `listener` is called with each notice
+    after it is printed. `options` are passed to `Exporter`.
     """
     store, server = open_store(address), at_address(target, reads_only=True)
     stop, show = threading.Event(), _printing(output)
@@ -67,9 +67,10 @@ def run(
 
 
 def _run_in_thread(exporter: Exporter, stop: threading.Event) -> None:
-    """Keep the main thread free for signals: a request to a silent bucket blocks their handlers.
+    """Run the exporter in a worker thread so that the main thread can handle signals.
 
-    Abandoning that request is safe, since an export counts only once its record is stored.
+    A request to an unresponsive bucket would block the signal handlers. Abandoning the request is
+    safe, because an export is only valid once its record is stored.
     """
     failures: list[SturdisError] = []
 

@@ -1,4 +1,4 @@
-"""`sturdis archive log`: the commands and accidents in an archive."""
+"""`sturdis archive log`: list the commands and bulk deletions recorded in a backup."""
 
 import os
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""How `archive` and `restore` show losses, the faults of a backup, and stuck jobs."""
+"""Format data losses, backup faults and stuck jobs for `archive` and `restore`."""
 
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
@@ -14,21 +14,21 @@ from sturdis.text import units
 from sturdis.text.pasteable import with_period
 
 SHOWN_QUEUES = 5
-"""Maximum number of queues named for one loss; JSON has all."""
+"""Maximum number of queues listed per loss. JSON output is not truncated."""
 
 
 def utc(time_ms: int) -> str:
-    """Return a time to the second, without its zone."""
+    """Format a timestamp in UTC with second precision and no time zone suffix."""
     return f"{datetime.fromtimestamp(time_ms // 1000, UTC):%Y-%m-%d %H:%M:%S}"
 
 
 def sentence(text: str) -> str:
-    """Return a message as a sentence of its own."""
+    """Capitalize a message and end it with a period."""
     return with_period(units.capitalized(text))
 
 
 def table(losses: Sequence[Loss], *, is_numbered: bool = False) -> str:
-    """Return one row for each loss."""
+    """Format losses as a table with one row per loss."""
     headers = ("#", "id", "time (UTC)", "cause", "jobs", "queues")
     rows = (
         (
@@ -43,7 +43,7 @@ def table(losses: Sequence[Loss], *, is_numbered: bool = False) -> str:
 
 
 def remark(loss: Loss) -> str:
-    """Return what the table does not show about a loss; empty if there is nothing."""
+    """Return extra details about a loss that the table omits, or an empty string."""
     if loss.is_quiet:
         return f"{loss.short_id} raised no alert: {with_period(loss.description)}"
     if not loss.is_certain:
@@ -65,7 +65,7 @@ def restore_command(loss: Loss, advice: Advice, options: Sequence[str] = ()) -> 
 
 
 def accept_command(loss: Loss, advice: Advice) -> str:
-    """Return the command that acknowledges a loss, in the same form."""
+    """Return the command that acknowledges a loss, formatted like `restore_command`."""
     return "\n".join(
         lost_jobs.accept_command(advice.store, part.point, part.named_queues, advice.target)
         for part in _addressed(loss, advice)
@@ -73,12 +73,15 @@ def accept_command(loss: Loss, advice: Advice) -> str:
 
 
 def _addressed(loss: Loss, advice: Advice) -> Sequence[Loss]:
-    """Without `--loss`, a command selects only one part of an eviction."""
+    """Split a loss into the parts that each need a separate command.
+
+    Without `--loss`, a command selects only one part of an eviction.
+    """
     return loss.parts if loss.parts and lost_jobs.runs_in_cluster(advice.target) else (loss,)
 
 
 def values(loss: Loss, advice: Advice, options: Sequence[str] = ()) -> dict[str, object]:
-    """Return a loss for JSON."""
+    """Convert a loss to a JSON-serializable dict."""
     return {
         "id": loss.id,
         "loss": loss.short_id,
@@ -102,18 +105,18 @@ def faults_text(faults: Iterable[Fault], label: str) -> str:
 
 
 def stuck_text(problems: Iterable[tuple[str, str]]) -> str:
-    """Return the result of `blocked.described`."""
+    """Format the (problem, fix) pairs returned by `blocked.described`."""
     return screen.sections(
         *(screen.problem("problem", "", what, fix=fix) for what, fix in problems)
     )
 
 
 def stuck_values(stuck: Stuck) -> dict[str, object]:
-    """Return a stuck parent or scheduler for JSON."""
+    """Convert a stuck parent job or scheduler to a JSON-serializable dict."""
     return {"kind": stuck.kind, **queue_values(stuck.queue), "id": stuck.id}
 
 
 def notes_text(notes: Iterable[str]) -> str:
-    """Return the minor remarks that end a screen."""
+    """Format the notes shown at the end of the output."""
     items = [screen.item(units.capitalized(note)) for note in notes]
     return screen.lines(screen.headline("Also"), *items) if items else ""

@@ -1,4 +1,4 @@
-"""`sturdis archive`: continuous backup to a folder or a bucket."""
+"""`sturdis archive`: continuous backup to a directory or a bucket."""
 
 from typing import TYPE_CHECKING
 

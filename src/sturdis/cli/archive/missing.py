@@ -1,4 +1,4 @@
-"""`sturdis archive missing`: jobs that a server has lost."""
+"""`sturdis archive missing`: list jobs that are in the backup but not on the server."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from sturdis.data.restore.queues.missing import Group, Report
 
 SHOWN = 5
-"""Ids that are printed for each state; JSON has all."""
+"""Maximum number of job IDs printed per state. JSON output is not truncated."""
 
 MOST_LINES = 12
 """Maximum number of (queue, state) lines printed for each loss."""

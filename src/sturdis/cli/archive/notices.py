@@ -1,4 +1,4 @@
-"""Prints an archiver's notices, as text or JSON."""
+"""Print notices from the backup process as text or JSON."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -41,7 +41,7 @@ EVENTS: Mapping[type[Notice], str] = {
     notices.Waiting: "archive-waiting",
     notices.HeartbeatFailed: "archive-heartbeat-failed",
 }
-"""The `event` of each notice in JSON; the notice's fields are the other keys."""
+"""Maps each notice type to its JSON `event` name. The notice's fields supply the other keys."""
 
 
 def printing(
@@ -69,7 +69,7 @@ def printing(
 
 
 def cost_values(estimate: "Estimate") -> dict[str, object]:
-    """Return what a backup sends in a day, for JSON."""
+    """Convert a backup's estimated daily load to a JSON-serializable dict."""
     from sturdis.data.archive.cost import round_count
 
     loads = {"idle": estimate.idle, "steady": estimate.steady, "busy": estimate.busy}
@@ -81,7 +81,7 @@ def cost_values(estimate: "Estimate") -> dict[str, object]:
 
 
 def cost_text(estimate: "Estimate", of_each_job: int = 0) -> str:
-    """Return what a backup sends in a day."""
+    """Format a backup's estimated daily storage requests and Redis commands."""
     commands = estimate.commands
     more = f" (plus {of_each_job} per job)" if of_each_job else ""
     loads = (

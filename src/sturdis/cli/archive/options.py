@@ -1,4 +1,4 @@
-"""The arguments and options that name the store and the server of an `archive` command."""
+"""Shared `archive` arguments and options that select the backup location and server."""
 
 import functools
 from collections.abc import Callable
@@ -24,32 +24,32 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class Source:
-    """A store, and the server that is archived there, as they were typed."""
+    """The backup location and its source server, as given on the command line."""
 
     store: str
     target: str | None
     reach: ReachOptions
     is_of_up: bool = False
-    """Whether the store was left out, and is that of the running `up`."""
+    """Whether STORE was omitted and defaulted to the local server's backup."""
 
     def server(self, output: Output, verb: str) -> "TargetRequest":
-        """Return the server for `archive VERB`."""
+        """Resolve the target server for an `archive` subcommand."""
         return self.reach.server(output, self.target, "archive", verb, self.store)
 
     def server_if_known(self, output: Output, verb: str) -> "TargetRequest | None":
-        """Return the server for `archive VERB`; None if only a store was named."""
+        """Resolve the target server, or return None if only a backup location was given."""
         return self.server(output, verb) if self.target is not None or self.is_of_up else None
 
 
 def store_options(command: Command) -> Command:
-    """Add the store to a command that needs no server, which takes it as `store`."""
+    """Add the `store` argument and its options to a command that needs no server."""
     return cluster_options(key_option(store_argument(command)))
 
 
 def source_options(
     *, needs_store: bool = False, in_cluster: bool = True
 ) -> Callable[[Command], Command]:
-    """Add the store and the server to a `TargetCommand`, which takes them as `source`.
+    """Add backup location and server options to a `TargetCommand`, passed as `source`.
 
     Args:
         needs_store: Whether the store has no default.

@@ -1,4 +1,4 @@
-"""Prints the results of the `archive` commands that every kind of backup has."""
+"""Print the results of the `archive` commands common to both backup modes."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
@@ -22,7 +22,7 @@ from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
 SHOWN = 10
-"""Maximum number of restore points that `archive list` prints; JSON has all."""
+"""Maximum number of restore points that `archive list` prints in text mode."""
 
 SHOWN_UNKNOWN = 3
 """Maximum number of losses that `archive prove` warns of."""
@@ -35,7 +35,7 @@ _AFTER_EXPORT = "In export mode, a new loss can be acknowledged once the next ex
 def status(output: Output, backup: Backup, target: TargetRequest | None, address: str = "") -> int:
     """Print whether a backup is restorable and current, and return the exit status.
 
-    `address` is the backup location as it was typed.
+    `address` is the backup location as given on the command line.
     """
     with spinner("Comparing the backup with the server" if target else "Reading the backup"):
         result = backup.status(at_address(target, reads_only=True) if target else None)
@@ -56,7 +56,7 @@ def status(output: Output, backup: Backup, target: TargetRequest | None, address
 
 
 def list_points(output: Output, backup: Backup) -> int:
-    """Print what can be restored, and return the exit status."""
+    """Print the available restore points and return the exit code."""
     earlier, found = backup.points(0 if output.json else SHOWN)
     points = [*found]
     if output.json:
@@ -129,7 +129,7 @@ def prove(output: Output, backup: Backup, target: TargetRequest, program: str | 
         return CHECK_FAILED
     passed = screen.headline(f"Restore test passed: {result.description}", "green")
     output.answer(result.values, passed)
-    # The proof also passes on a server that was emptied, so warn about lost jobs separately.
+    # The restore test also passes on an emptied server, so warn about lost jobs separately.
     for loss in [loss for loss in backup.status().losses if loss.is_certain][-SHOWN_UNKNOWN:]:
         output.warning(
             loss.description, do=f"see `{sturdis()} archive status` for how to restore them"
@@ -149,7 +149,7 @@ def prune(
 
 
 def accept(output: Output, backup: Backup, queues: Sequence[str], point: str | None) -> None:
-    """Accept losses as permanent, and print which were accepted."""
+    """Acknowledge losses as permanent and print them."""
     result = backup.accept(queues, point)
     stuck = () if queues or point else restores.stuck(backup.store)
     if stuck:

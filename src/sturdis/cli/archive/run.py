@@ -1,4 +1,4 @@
-"""`sturdis archive run`: the archiver."""
+"""`sturdis archive run`: start the backup process."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -29,16 +29,18 @@ LONGEST_WAIT_SECONDS = 60.0
 THRIFTY_SECONDS = 15.0
 
 PATIENCE_SECONDS = 180.0
-"""How long to wait for another archiver: a platform starts the new one before it stops the old."""
+"""How long to wait for another backup process to exit, since rolling deploys overlap."""
 
 HEARTBEAT_VARIABLE = "STURDIS_ARCHIVE_HEARTBEAT"
-"""Not that of `watch`: with one URL, either process would hide the end of the other."""
+"""Separate from the `watch` heartbeat, since a shared URL would hide a dead process."""
 
 UNSAFE_STREAM = ("archive.no_room", "archive.stale_snapshot")
 """Error codes of a server that needs other settings before a replica can attach safely."""
 
 NO_STREAM = ("archive.refused", "archive.foreign", "target.cluster", *UNSAFE_STREAM)
-"""Error codes that trigger the fallback to exports: no replication, or a store of exports."""
+"""Error codes that trigger a fallback to export mode.
+
+Either replication is unavailable or the existing backup already uses export mode."""
 
 
 @click.command("run", cls=TargetCommand, needs_target=True)
@@ -214,7 +216,7 @@ def _beat(typed: str | None) -> "Beat | None":
 def _follow_if_possible(
     output: Output, source: Source, policy: "Policy | None", options: Mapping[str, Any]
 ) -> bool:
-    """Archive the replication stream; return False if exports are to take its place."""
+    """Run the backup in replication mode, or return False to fall back to export mode."""
     from sturdis.data.archive.exports import storage
     from sturdis.data.archive.stores.opening import open_store
 
@@ -227,7 +229,7 @@ def _follow_if_possible(
         store = open_store(source.store)
         try:
             is_new = not storage.require_usable(store).times
-        except ArchiveError:  # a store with a replication stream cannot switch to exports
+        except ArchiveError:  # a replication-mode backup cannot switch to export mode
             raise error from None
         reason = f"{error.what} ({error.why})" if is_new else f"{store} is a backup in export mode"
         text = f"archive: {reason}, so only the queues are backed up, as with --exports"
@@ -290,7 +292,7 @@ def _follow(
 def _printing(
     output: Output, every: float, listener: Callable[[object], None]
 ) -> "Callable[[Notice], None]":
-    """Return a function that prints notices, and the costs once the server is followed."""
+    """Return a callback that prints notices, plus a cost estimate when replication starts."""
     from sturdis.cli.archive.notices import cost_text, cost_values, printing
     from sturdis.data.archive import cost
     from sturdis.data.archive.notices import Followed
@@ -316,7 +318,7 @@ NEEDS = {
     "full_every": "exports",
     "max_unobserved": "auto_restore",
 }
-"""Maps an option to the option without which it has no effect."""
+"""Maps each option to the option it depends on."""
 
 EXCLUDES = {
     "exports": ("serve",),

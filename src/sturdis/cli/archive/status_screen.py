@@ -1,4 +1,4 @@
-"""The screen of `archive status`."""
+"""Format the text output of `archive status`."""
 
 from collections.abc import Iterator, Sequence
 
@@ -29,11 +29,11 @@ _STATES = {
     "unproven": "has not passed its restore test",
     "unknown": "could not be fully checked",
 }
-"""What each kind of fault says about the backup, the worst first."""
+"""Headline text for each fault code, ordered from most to least severe."""
 
 
 def text(backup: Backup, status: Status, *, has_server: bool) -> str:
-    """Return the verdict, the facts, each problem with its fix, and the notes."""
+    """Format the backup status: a headline, summary fields, problems with fixes, and notes."""
     fields = (
         ("Location", f"{status.advice.store} ({_MODES[backup.kind]})"),
         *status.summary,
@@ -43,13 +43,13 @@ def text(backup: Backup, status: Status, *, has_server: bool) -> str:
     recent = [record for record in status.auto_restores if record.is_recent(clock.now_ms())]
     certain = [loss for loss in status.losses if loss.is_certain]
     open_ids = {part.short_id for loss in certain for part in (loss, *loss.parts)}
-    # Why a loss was not restored automatically belongs next to the command that restores it.
+    # Show why an automatic restore was skipped next to the manual restore command.
     unrestored = [
         record
         for record in recent
         if (record.needs_person or record.state == "started") and open_ids & {*record.losses}
     ]
-    # The jobs that these have withheld are restored or acknowledged by now.
+    # Any jobs that these restores skipped have since been restored or acknowledged.
     settled = (replace(record, may_have_run=0) for record in recent if record not in unrestored)
     others = map(_auto_restore, settled)
     notes = (*encryption.notes(backup.store), *others, *_notes(status, has_server=has_server))

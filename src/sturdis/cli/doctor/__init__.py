@@ -1,4 +1,4 @@
-"""`sturdis doctor`: `main.py` defines the command."""
+"""The `sturdis doctor` command, defined in `main.py`."""
 
 from sturdis import former
 

@@ -1,4 +1,4 @@
-"""The first and the last line of doctor's screen, and its table. All three use the same counts."""
+"""Format the headline, queue table and footer of the doctor report from shared counts."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -22,7 +22,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import capitalized, counted, lasting, listed
 
 ROWS = 20
-"""With more queues than this, the table leaves out those that are fine, and counts them."""
+"""Above this many queues, healthy queues are counted instead of listed."""
 
 MOST_ROWS = 50
 
@@ -30,7 +30,7 @@ RECENT_SECONDS = 300
 """Jobs are being processed if one completed within this time."""
 
 JUST_NOW_SECONDS = 5
-"""During a problem of the server, a queue is running if a job completed within this time."""
+"""During a server problem, a queue counts as running if a job completed this recently."""
 
 UNSAFE_SETTINGS = frozenset(
     {"persistence.appendfsync", "persistence.appendonly", "persistence.lasting"}
@@ -38,7 +38,7 @@ UNSAFE_SETTINGS = frozenset(
 )
 
 _CONFIGURATION = ids_with(Trait.SETTING) | ids_with(Trait.RISK) | {"keys.leaked"}
-"""Findings that say nothing about how a queue's jobs are doing now."""
+"""IDs of findings that do not reflect the current state of a queue's jobs."""
 
 _STATUSES = {
     "jobs.aborted": "failing", "jobs.failed": "failing", "jobs.failing": "failing",
@@ -60,7 +60,7 @@ _LOSS_CAUSES = {
 
 
 class Answer:
-    """A result, sorted into what affects jobs now and what only warns."""
+    """A doctor result, split into current problems and warnings."""
 
     def __init__(self, result: Diagnoses) -> None:
         self.result = result
@@ -75,11 +75,11 @@ class Answer:
         self._short_names = _short_names(queues)
 
     def name(self, place: str) -> str:
-        """Return a queue's name for the screen: without the default prefix, if that is clear."""
+        """Return a queue's display name, omitting the default prefix if unambiguous."""
         return self._short_names.get(place, place)
 
     def headline(self) -> str:
-        """Return the first line."""
+        """Format the first line of the report."""
         if self.problems:
             is_critical = any(
                 finding.severity is Severity.CRITICAL for finding in self.result.found
@@ -109,7 +109,7 @@ class Answer:
         is_completing = (self.result.last_completion or math.inf) < JUST_NOW_SECONDS
         if is_completing and all(finding.id.startswith("logs.") for finding in current):
             return f"Jobs are completing, but the log shows a problem: {problem.first.what}"
-        # "Writes are refused" says more than the full memory that causes it.
+        # "Writes are refused" is more informative than its cause, full memory.
         refusals = (finding for finding in problem.findings if finding.id == "errors.rising")
         return self._title(next(refusals, problem.first))
 
@@ -135,7 +135,7 @@ class Answer:
         return f"{jobs} lost{cause} {when}"
 
     def clock(self, seconds: float) -> str:
-        """Return a time in UTC, with its date unless that is the day of the examination."""
+        """Format a time in UTC, omitting the date if it matches the date of the check."""
         time = datetime.fromtimestamp(min(max(0, seconds), 2**37), UTC)
         today = datetime.fromtimestamp(self.result.examined_at or 0, UTC).date()
         return f"{time:%H:%M:%S}" if time.date() == today else f"{time:%Y-%m-%d %H:%M:%S}"
@@ -144,7 +144,7 @@ class Answer:
         return f"{count:,} of {counted(self._queue_count, 'queue')}"
 
     def _opening(self) -> str:
-        """Return whether jobs run, given that nothing is known to be wrong now."""
+        """Describe whether jobs are being processed when no current problem was found."""
         result = self.result
         if result.coverage is None:  # only a log or a data directory
             is_clean = not (result.found or result.unseen)
@@ -166,7 +166,7 @@ class Answer:
         return any(finding.is_wrong_now for finding in self.result.accepted)
 
     def _reservations(self) -> Iterator[str]:
-        """Yield everything that keeps the first line from being good news."""
+        """Yield the caveats to append to an otherwise healthy headline."""
         result = self.result
         yield from dict.fromkeys(concern.status for concern in result.concerns if not concern.place)
         if count := len(self.statuses.keys() - set(result.doubtful)):
@@ -182,7 +182,7 @@ class Answer:
             yield "you are ignoring a current problem"
 
     def last_line(self) -> str:
-        """Return what was examined, and the counts."""
+        """Format the footer with the checked target and the problem and warning counts."""
         result = self.result
         parts = [counted(len(self.problems), "problem") if self.problems else "no problems found"]
         if attention := len(self.statuses.keys() - self._troubled):
@@ -196,7 +196,7 @@ class Answer:
         if ignored := len(result.accepted) + len(result.accepted_unseen):
             parts.append(f"{ignored:,} ignored")
         if not self.problems and parts[1:]:
-            # "No problems" would contradict what needs attention.
+            # "No problems" would be misleading if something needs attention.
             parts[:1] = [] if attention or suspicions else ["no current problems found"]
         target, coverage = result.target, result.coverage
         if coverage is not None and coverage.nodes > 1:
@@ -204,7 +204,7 @@ class Answer:
         return screen.paragraph(f"Checked {target}: {', '.join(parts)}.")
 
     def table(self) -> str:
-        """Return the table of queues, with those that have a problem first."""
+        """Format the queue table, listing queues with problems first."""
         order = {place: rank for rank, place in enumerate(self.statuses)}
         states = sorted(
             self.result.states,
@@ -242,7 +242,7 @@ class Answer:
         return [self.name(place), status, *(f"{count:,}" for count in counts), workers]
 
     def _default_status(self, state: QueueState) -> str:
-        """Return the status of a queue without a finding. A server's problem affects it too."""
+        """Return the status of a queue with no findings, allowing for server-wide problems."""
         place = str(state.queue)
         if any(finding.place == place and finding.is_wrong_now for finding in self.result.accepted):
             return "ignored"
@@ -260,7 +260,7 @@ class Answer:
 def _of_warnings(warnings: Sequence[Problem]) -> str:
     unsafe = [problem for problem in warnings if problem.first.id in UNSAFE_SETTINGS]
     others = [problem for problem in warnings if problem not in unsafe]
-    # A finding that changes by itself, such as memory that fills up, is named.
+    # Mention an ongoing issue, such as growing memory usage, explicitly.
     current = [problem for problem in others if not problem.first.is_over]
     clauses = [problem.first.what for problem in current[:1]]
     if unsafe:

@@ -1,4 +1,4 @@
-"""`sturdis doctor --copies`: compares kept copies with the master, and removes the redundant."""
+"""`sturdis doctor --copies`: compare saved copies with the master and delete redundant ones."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from sturdis.model.target import ClusterRequest, TargetRequest
 
 SHOWN = 10
-"""Maximum number of jobs or keys that are listed for a copy; --json has all."""
+"""Maximum number of jobs or keys listed per copy. JSON output is not truncated."""
 
 
 def compare(
@@ -88,7 +88,7 @@ def _values(copy: "Compared") -> dict[str, object]:
 
 
 def _without_dotenv(request: "TargetRequest | ClusterRequest") -> "TargetRequest | ClusterRequest":
-    """Rule `.env` out for `--copies`, which only reads the server, but then deletes files."""
+    """Disable the `.env` fallback, because `--copies` deletes files based on what it reads."""
     from sturdis.model.target import TargetRequest
 
     return replace(request, on_dotenv=None) if isinstance(request, TargetRequest) else request

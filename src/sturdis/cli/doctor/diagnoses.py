@@ -1,4 +1,4 @@
-"""Prints the result of `doctor`, as a screen or as JSON."""
+"""Print the result of `doctor` as text or JSON."""
 
 from collections.abc import Iterator, Sequence
 
@@ -14,7 +14,10 @@ from sturdis.model.ignore import unseen_ids
 
 
 def show(output: Output, result: Diagnoses, *, verbose: bool, now: bool = False) -> int:
-    """Print a result as JSON or as text; return the exit status, with `now` that of `jobs_now`."""
+    """Print a result as JSON or text and return the exit code.
+
+    If `now` is set, the exit code depends only on `jobs_now`.
+    """
     if output.json:
         output.value(values(result))
     else:
@@ -33,7 +36,7 @@ def subjects(result: Diagnoses) -> Iterator[Subject]:
 
 
 def values(result: Diagnoses) -> dict[str, object]:
-    """Return a result for JSON, with one finding for each queue."""
+    """Convert a result to a JSON-serializable dict, listing findings per queue."""
     return {
         "target": result.target,
         "verdict": result.verdict,
@@ -63,7 +66,7 @@ def values(result: Diagnoses) -> dict[str, object]:
 
 
 def finding_values(diagnosis: Diagnosis) -> dict[str, object]:
-    """Return a finding for JSON."""
+    """Convert a finding to a JSON-serializable dict."""
     return {
         "id": diagnosis.id,
         "former_ids": list(diagnosis.former_ids),
@@ -84,7 +87,7 @@ def finding_values(diagnosis: Diagnosis) -> dict[str, object]:
 
 
 def _with_causes(findings: Sequence[Diagnosis]) -> list[Diagnosis]:
-    """Return the findings, each with the one under which the screen shows it."""
+    """Return the findings with `caused_by` set to the finding they are grouped under."""
     causes = {
         finding: problem.first.id
         for problem in problems.grouped(findings)

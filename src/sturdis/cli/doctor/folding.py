@@ -1,4 +1,4 @@
-"""Prints doctor's findings and notes, and says only once what repeats across queues."""
+"""Format doctor findings and notes, merging duplicates across queues."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -13,17 +13,17 @@ from sturdis.text.pasteable import COMMAND_INDENT, advice_steps, as_text
 from sturdis.text.units import capitalized, counted, listed
 
 QUEUES_SHOWN = 10
-"""Queues that are described for one finding or note. Further ones are named."""
+"""Maximum number of queues detailed per finding or note. The rest are listed by name."""
 
 NAMES_SHOWN = 30
 
 
 def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
-    """Return a problem. Its related findings follow, without the steps that it already has."""
+    """Format a problem followed by its related findings, omitting repeated fix steps."""
     main = list(_entries(problem.main, answer, set(), verbose=verbose))
     if not problem.related:
         return screen.sections(*main)
-    # A step that may empty the server always keeps the export before it and the restore after it.
+    # Never deduplicate the export and restore steps around a step that may empty the server.
     own_steps = advice_steps(problem.first.in_brief().do)
     given = {step.lower() for step in own_steps if not step.startswith((SAVE, BRING_BACK))}
     if problem.first.losses:
@@ -39,7 +39,7 @@ def problem_text(problem: Problem, answer: Answer, *, verbose: bool) -> str:
 
 
 def title(fold: Fold, answer: Answer) -> str:
-    """Return the headline of a finding, after its queues and before its node."""
+    """Format a finding's title, including the affected queues and node."""
     first, places = fold[0], _names(fold, answer)
     where = listed(places, 3) if len(places) <= QUEUES_SHOWN else counted(len(places), "queue")
     return (
@@ -50,9 +50,9 @@ def title(fold: Fold, answer: Answer) -> str:
 def _entries(
     fold: Fold, answer: Answer, given: set[str], *, verbose: bool, indent: str = ""
 ) -> Iterator[str]:
-    """Yield an entry for each explanation that the queues of a finding have."""
+    """Yield one formatted entry per distinct explanation in a group of findings."""
     by_why: dict[str, list[Diagnosis]] = {}
-    # Findings of the server are never many, and have no names by which they could be listed.
+    # Server-level findings are few and have no queue name to list, so show them all.
     described = len(fold) if not fold[0].queue else QUEUES_SHOWN
     for finding in fold[:described]:
         finding = finding if verbose else finding.in_brief()  # noqa: PLW2901
@@ -84,7 +84,7 @@ def _evidence(alike: Sequence[Diagnosis], answer: Answer) -> str:
 
 
 def _merged_steps(advices: Iterable[str], given: set[str]) -> str:
-    """Return the steps of several queues. A step that only differs in its command is merged."""
+    """Combine the fix steps of several queues, merging steps that differ only in the command."""
     advices = list(dict.fromkeys(advices))
     split = [
         [step.partition(f"\n{COMMAND_INDENT}") for step in advice_steps(advice)]
@@ -121,7 +121,7 @@ def _more_queues(names: Sequence[str], answer: Answer, indent: str) -> str:
 
 
 def notes_text(notes: Iterable[tuple[str, str]], answer: Answer) -> str:
-    """Return a list of notes, each given with its queue. Those of one queue stay together."""
+    """Format (queue, note) pairs as a list, grouped by queue."""
     by_shape: dict[str, dict[str, list[str]]] = {}
     for place, note in dict.fromkeys(notes):
         # Notes of one kind differ in their numbers, and in the names and ids that follow.

@@ -109,7 +109,7 @@ def _cluster(request: "TargetRequest | ClusterRequest") -> "ClusterRequest":
     """Return the request if it is for a Kubernetes cluster.
 
     Raises:
-        UsageError: `usage`: it is not.
+        UsageError: `usage`: no cluster was selected.
     """
     from sturdis.model.target import ClusterRequest
 

@@ -1,4 +1,4 @@
-"""`sturdis doctor --logs`: the errors in the log of an application or a server."""
+"""`sturdis doctor --logs`: explain the errors in an application or server log."""
 
 import os
 import sys
@@ -35,7 +35,7 @@ def diagnose(
     *,
     expect: Sequence[str] = (),
 ) -> "Diagnoses":
-    """Return the problems in a log, and those of the server if there is one."""
+    """Diagnose the given logs, and also the server if one is available."""
     from sturdis.health.doctor.logs import run
     from sturdis.model.target import TargetRequest
 
@@ -59,7 +59,7 @@ def diagnose(
 
 
 def refuse_file_as_target(target: str | None) -> None:
-    """Refuse `--logs a.log b.log`, in which the second file would be taken for a host.
+    """Reject `--logs a.log b.log`, where the second file would be parsed as a host.
 
     Raises:
         UsageError: `usage`.

@@ -1,4 +1,4 @@
-"""`sturdis doctor`: what is wrong, why, and what to type next."""
+"""`sturdis doctor`: diagnose problems and suggest fixes."""
 
 from dataclasses import dataclass
 from functools import partial
@@ -221,7 +221,7 @@ def _examine(
     if queues:
         result = selection.only_queues(result, queues)
     status = diagnoses.show(output, result, verbose=verbose, now=now)
-    if html is not None:  # last, so that a page that cannot be written does not hide the answer
+    if html is not None:  # last, so that a write error does not hide the result
         files.write_whole(html, page)
         output.aside(f"Saved the report to {html}")
     return status
@@ -229,7 +229,7 @@ def _examine(
 
 @dataclass(frozen=True)
 class DoctorOptions:
-    """The mutually exclusive options that select another task than examining a server."""
+    """Mutually exclusive options that select a task other than diagnosing a server."""
 
     node_is_off: str | None
     node_returned: str | None
@@ -258,7 +258,7 @@ class DoctorOptions:
         return [option for option, is_given in given.items() if is_given]
 
     def refuse_both(self, *, html: bool = False, target: str | None = None) -> None:
-        """Refuse options that do not go together.
+        """Reject mutually exclusive options.
 
         Raises:
             UsageError: `usage`.
@@ -275,7 +275,7 @@ class DoctorOptions:
             )
 
     def refuse_queues(self, *, html: bool) -> None:
-        """Refuse `--queue` with an option that covers the whole server.
+        """Reject `--queue` when combined with an option that applies to the whole server.
 
         Raises:
             UsageError: `usage`.
@@ -289,11 +289,10 @@ class DoctorOptions:
             )
 
     def folder(self, target: str | None, where: ClusterOptions) -> Path | None:
-        """Return the data folder to examine instead of a server; None without `--data`.
+        """Return the data directory to check, or None if `--data` was not passed.
 
         Raises:
-            UsageError: `usage`: a target is named too, the folder is missing, or a log was given
-                as the target.
+            UsageError: `usage`: a server was also specified, or the directory does not exist.
         """
         if self.data is None:
             return None

@@ -27,10 +27,10 @@ class Change(ExitStack):
     """Shows each plan and asks for confirmation; on exit, logs the confirmed plans.
 
     Args:
-        output: Where plans are shown.
-        task: The change's name in the log of changes.
-        option: The option of `doctor` that makes it.
-        yes: Whether the user has agreed in advance.
+        output: Where plans are printed.
+        task: The name under which the change is logged.
+        option: The `doctor` option that requested the change.
+        yes: Whether to skip the confirmation prompt.
         dry_run: Raise `PlanOnly` after showing a plan.
     """
 
@@ -40,7 +40,7 @@ class Change(ExitStack):
         super().__init__()
         self._dry_run = dry_run
         self.plans: list[str] = []
-        """The plans that a dry run has shown."""
+        """The plans printed during a dry run."""
         self._output, self._task, self._option, self._yes = output, task, option, yes
         self._server: Reached | None = None
         self._details: dict[str, object] = {}
@@ -59,11 +59,11 @@ class Change(ExitStack):
         self._server = server
 
     def searching(self, coverage: "Coverage") -> None:
-        """Show on a terminal how far the search for queues is."""
+        """Show the progress of the queue scan on a terminal."""
         progress.show("Looking for queues", coverage.keys_searched, coverage.keys, "keys")
 
     def agree(self, plan: "SwitchOnPlan | HealPlan | CleanupPlan") -> None:
-        """Show a plan, and return once it is agreed to.
+        """Show a plan and ask the user to confirm it.
 
         Raises:
             UsageError: `usage.not_agreed`.

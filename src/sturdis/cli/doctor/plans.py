@@ -1,4 +1,4 @@
-"""What the screens of the options of `sturdis doctor` that change something have in common."""
+"""Shared output helpers for the `sturdis doctor` options that make changes."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -26,12 +26,11 @@ def show(output: Output, plan: "Outline") -> None:
 
 
 def show_done(output: Output, step: str) -> None:
-    """Print a step that has been carried out."""
     output.aside(f"Done: {step}")
 
 
 def report_dry_run(output: Output, target: str, plans: Sequence[str]) -> int:
-    """Print that plans were only shown, and return the exit status."""
+    """Print the result of a dry run and return the exit code."""
     output.answer(
         {"target": target, "dry_run": True, "changed": False, "plans": list(plans)}, screen.DRY_RUN
     )

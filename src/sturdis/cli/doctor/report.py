@@ -1,4 +1,4 @@
-"""Doctor's screen: the answer, the queues, each problem, and then everything minor.
+"""Format the doctor report: headline, queue table, problems, then warnings and notes.
 
 Nothing is left out to save space. `--verbose` adds passed checks, less likely causes, and the
 whole timeline.
@@ -16,11 +16,11 @@ from sturdis.model.ignore import UNSEEN
 from sturdis.text.units import capitalized, lasting
 
 TIMELINE_QUEUES = 3
-"""The timeline follows this many of the affected queues, the worst first."""
+"""Maximum number of affected queues in the timeline, most severe first."""
 
 
 def text(result: Diagnoses, *, verbose: bool) -> str:
-    """Return the screen."""
+    """Format the full doctor report."""
     answer = Answer(result)
     current, warnings = (
         [folding.problem_text(problem, answer, verbose=verbose) for problem in group]
@@ -36,7 +36,7 @@ def text(result: Diagnoses, *, verbose: bool) -> str:
         screen.sections(screen.headline("Warnings"), *warnings) if warnings else "",
         _section("Notes", folding.notes_text(other_notes, answer)),
     ]
-    # A note then explains the first line.
+    # With a server-level concern, a note explains the headline, so notes come first.
     has_suspicion = any(not concern.place for concern in result.concerns)
     return screen.sections(
         answer.headline(),
@@ -59,7 +59,7 @@ def _section(title: str, body: str) -> str:
 
 
 def _notes(result: Diagnoses) -> tuple[list[tuple[str, str]], list[tuple[str, str]]]:
-    """Return the facts and notes with their places: those of queues, and the others."""
+    """Split facts and notes into queue-specific and general lists of (queue, text) pairs."""
     places = {str(queue) for queue in result.queues}
     notes = list(result.facts)
     for note in result.notes:
@@ -78,7 +78,7 @@ def _gaps(gaps: Iterable[Unseen]) -> str:
 
 
 def unseen_ids_of(gaps: Iterable[Unseen]) -> list[str]:
-    """Return the ids by which `--ignore` matches checks that could not be made."""
+    """Return the `--ignore` IDs of the checks that could not be run."""
     return list(dict.fromkeys(UNSEEN + name for gap in gaps for name in ids_of(gap)))
 
 
@@ -118,7 +118,7 @@ def _relevant_moments(answer: Answer) -> list[Moment]:
     if not (answer.problems or answer.statuses or result.concerns or result.has_logs):
         return []
     places = list(answer.statuses)[:TIMELINE_QUEUES]
-    if not places:  # the server's problem shows best in the queue that was last at work
+    if not places:  # a server problem is most visible in the most recently active queue
         of_queues = (moment for moment in result.timeline if moment.place)
         places = [moment.place for moment in sorted(of_queues, key=lambda moment: -moment.at)[:1]]
     moments = [moment for moment in result.timeline if moment.place in ("", *places)]
@@ -128,7 +128,7 @@ def _relevant_moments(answer: Answer) -> list[Moment]:
 
 
 def log_advice(result: Diagnoses) -> str:
-    """Return the step that passes a log, unless one was read or no server was examined."""
+    """Return a hint to use `--logs`, unless a log was read or no server was checked."""
     if result.has_logs or result.coverage is None:
         return ""
     command = result.commands.sturdis("doctor", "--logs", "worker.log")

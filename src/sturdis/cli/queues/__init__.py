@@ -1,4 +1,4 @@
-"""`sturdis queues`: `main.py` defines the command."""
+"""The `sturdis queues` command group, defined in `main.py`."""
 
 from sturdis import former
 

@@ -1,4 +1,4 @@
-"""`sturdis queues board`: bull-board for a server."""
+"""`sturdis queues board`: run the bull-board web UI against a server."""
 
 import contextlib
 from pathlib import Path

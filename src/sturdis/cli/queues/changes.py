@@ -1,4 +1,4 @@
-"""`sturdis queues clean`, and the confirmation, export and log that all job changes share."""
+"""`sturdis queues clean`, plus confirmation, export and logging helpers for job changes."""
 
 import functools
 from collections.abc import Iterator
@@ -50,7 +50,7 @@ class ChangeOptions:
 def change_options(command: Command, *, deletes: bool = True) -> Command:
     """Add the options of `ChangeOptions` to a command, which takes them as `how`.
 
-    A command that `deletes` nothing still accepts the options of the export, but hides them.
+    If `deletes` is false, the export options are still accepted but hidden from the help.
     """
 
     @functools.wraps(command)
@@ -96,7 +96,7 @@ def ask(how: ChangeOptions, refused: str) -> None:
 
 
 def undo(commands: Commands, export: Path | None) -> str:
-    """Return the hint on restoring the exported jobs; empty if there is no export."""
+    """Return a hint on how to restore the exported jobs, or an empty string if not exported."""
     if export is None:
         return ""
     restore = commands.sturdis("queues restore", str(export.absolute()))
@@ -104,7 +104,7 @@ def undo(commands: Commands, export: Path | None) -> str:
 
 
 def queue_names(queue: "Queue") -> dict[str, object]:
-    """Return the fields that name a queue in JSON."""
+    """Return the fields that identify a queue in JSON output."""
     return {"prefix": queue.prefix, "name": queue.name, "queue": queue.base}
 
 
@@ -129,7 +129,7 @@ def logged(
 def reporting_interrupt(
     output: Output, task: str, details: dict[str, object], undoing: str
 ) -> Iterator[None]:
-    """Say after Ctrl-C how many jobs the block has changed."""
+    """Print the number of jobs changed so far if the block is interrupted by Ctrl-C."""
     try:
         yield
     except KeyboardInterrupt:
@@ -206,7 +206,7 @@ def _clean(
     *,
     until_free: bool,
 ) -> None:
-    """Carry out a plan, and print and log what was deleted, also if it is interrupted."""
+    """Execute a cleanup plan, then print and log the deletions, even if interrupted."""
     from sturdis.access.redis.masters import Masters
     from sturdis.queues import clean as cleaning
     from sturdis.queues import memory
@@ -295,7 +295,7 @@ def _nothing_text(target: str, plan: "CleanPlan", retention: "Retention") -> str
 
 
 def _period(seconds: float) -> str:
-    """Return a duration without rounding, as it could have been typed: 1h, 90m, 0.5s."""
+    """Format a duration in command-line syntax without rounding, such as 1h, 90m or 0.5s."""
     units = {"d": 86_400, "h": 3600, "m": 60}
     for unit, size in units.items():
         if seconds and not seconds % size:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sturdis.queues.check.run import Report
 
 SHOWN = 3
-"""Queues that are listed for each kind of problem, unless queues are named."""
+"""Maximum number of queues listed per problem type, unless queues are specified."""
 
 COLORS = {"jobs": "red", "leak": "yellow", "note": "green"}
 """The color of the headline, by the severity of the worst problem."""
@@ -121,7 +121,7 @@ def headline(problem: "Problem") -> str:
 
 
 def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
-    """Return a fix as advice: its note, and its command for database `db` if it has one."""
+    """Format a fix as its note, followed by its command (if any) for database `db`."""
     if not cure.words:
         return cure.note
     command = _command(cure, commands, db)
@@ -132,8 +132,8 @@ def cure_line(cure: "Cure", commands: "Commands", db: int | None = None) -> str:
 def _command(cure: "Cure", commands: "Commands", db: int | None) -> str:
     from sturdis.health.doctor.judge.advice import in_database
 
-    # `check` and `repair` search all databases. Other commands must name the queue's database, or
-    # they would act on a queue of the same name in the target's.
+    # `check` and `repair` search all databases. Other commands must specify the queue's database,
+    # or they would act on a queue of the same name in the target's database.
     database = None if cure.words[1] in ("check", "repair") else db
     return in_database(commands, database, " ".join(cure.words[:2]), *cure.words[2:])
 
@@ -163,7 +163,7 @@ def _summary(server: str, report: "Report") -> str:
 
 
 def report_values(report: "Report", commands: "Commands") -> dict[str, object]:
-    """Return a report for JSON."""
+    """Convert a report to a JSON-serializable dict."""
     return {
         "problems": [problem_values(problem, commands) for problem in report.problems],
         "accepted": [problem_values(problem, commands) for problem in report.accepted],
@@ -176,7 +176,7 @@ def report_values(report: "Report", commands: "Commands") -> dict[str, object]:
 
 
 def problem_values(problem: "Problem", commands: "Commands") -> dict[str, object]:
-    """Return a problem for JSON."""
+    """Convert a problem to a JSON-serializable dict."""
     return {
         "kind": problem.kind.value,
         "severity": problem.severity.value,

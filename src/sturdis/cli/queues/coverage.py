@@ -30,7 +30,7 @@ def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage]
     with progress.task(output, doing) as show:
 
         def show_scan(coverage: "Coverage") -> None:
-            # Other work follows the scan, and a full bar must not stay during it.
+            # More work follows the scan, so clear the bar instead of leaving it at 100%.
             if coverage.keys_searched < coverage.keys:
                 show(doing, coverage.keys_searched, coverage.keys, "keys")
             else:
@@ -40,15 +40,15 @@ def search_progress(output: Output, doing: str) -> "Iterator[Callable[[Coverage]
 
 
 def gap_list(title: str, gaps: "Sequence[str]") -> str:
-    """Return what a search has missed, below a title; empty if it missed nothing."""
+    """Format a scan's coverage gaps as a titled list, or an empty string if there are none."""
     return screen.lines(screen.headline(title, "yellow"), screen.bullets(gaps)) if gaps else ""
 
 
 def reading_status(coverage: "Coverage") -> int:
-    """Return the exit status of a task that only reads: 3 if a master is missing."""
+    """Return the exit code for a read-only command, which is 3 if a master was not scanned."""
     return errors.UNDETERMINED if coverage.lacks_nodes else errors.OK
 
 
 def changing_status(coverage: "Coverage") -> int:
-    """Return the exit status of a change to all queues: 3 if a master or database is missing."""
+    """Return the exit code for a bulk change, which is 3 if a master or database was missed."""
     return errors.UNDETERMINED if coverage.failures else errors.OK

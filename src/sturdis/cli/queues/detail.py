@@ -1,4 +1,4 @@
-"""How `sturdis queues show` prints a queue."""
+"""Format queue details for `sturdis queues show`."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -22,7 +22,7 @@ from sturdis.text.units import capitalized, counted, lasting, printable, shorten
 
 
 def vitals(link: Link, detail: Detail) -> list[str]:
-    """Return the facts of a queue that `doctor` shows only if they are unusual."""
+    """Return all health facts for a queue, including the normal ones that `doctor` omits."""
     sample = QueueSample(**asdict(detail.snapshot))
     with suppress(RefusedError):
         history = observe_history.read(link, [sample]).get(sample.queue)
@@ -156,7 +156,7 @@ def _workers(detail: Detail) -> str:
 
 
 def values(found: Detail, commands: Commands = PLAIN) -> dict[str, object]:
-    """Return a queue for JSON."""
+    """Convert a queue's details to a JSON-serializable dict."""
     snapshot = found.snapshot
     workers = found.workers
     return {

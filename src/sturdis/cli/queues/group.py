@@ -1,4 +1,4 @@
-"""Finds the subcommand of `queues`, and tells a mistyped one from the address of a server."""
+"""Resolve `queues` subcommands, distinguishing typos from server addresses."""
 
 import re
 import socket
@@ -30,13 +30,13 @@ SYNONYMS = {
     "resume": ("unpause",),
     "board": ("ui", "dashboard"),
 }
-"""What other tools call the subcommands."""
+"""Names that other tools use for each subcommand."""
 
 _NAME = re.compile(r"[\w{}][\w{} .:-]*")
-"""A word that can be a queue or a subcommand. It has no `@`, so it is no URL with a password."""
+"""Matches a queue or subcommand name. Excludes `@` so that URLs with passwords never match."""
 
 _HOST_WORD = f"{__name__}.host_word"
-"""Key in `Context.meta` of the word that `list` was given as its server."""
+"""`Context.meta` key for the argument that was passed to `list` as its host."""
 
 
 class TaskGroup(FoldingGroup):
@@ -59,7 +59,7 @@ class TaskGroup(FoldingGroup):
         typed = {index: args[index].partition("=")[0] for index in options}
         # Options and a URL may come before the subcommand.
         first = next((index for index in arguments if not addresses.has_scheme(args[index])), None)
-        # After an option that `list` does not have, the word may be that option's value.
+        # An argument that follows an option unknown to `list` may be that option's value.
         known = {name for param in listing.get_params(ctx) for name in param.opts}
         if first is None or any(name not in known for at, name in typed.items() if at < first):
             return super().parse_args(ctx, ["list", *args])
@@ -68,7 +68,8 @@ class TaskGroup(FoldingGroup):
         if self.get_command(ctx, word):
             return super().parse_args(ctx, [word, *args[:first], *args[first + 1 :]])
         if _NAME.fullmatch(word) and not _is_address(word) and not ctx.resilient_parsing:
-            # `list` takes one server, so next to another argument or server the word is no host.
+            # `list` takes one server, so this cannot be a host if another argument or server is
+            # given.
             if len(arguments) > 1 or {OPTION, "--context"} & set(typed.values()):
                 ctx.ensure_object(Output).json |= "--json" in typed.values()
                 hint = self._hint(ctx, word, _same_server(args))
@@ -77,10 +78,10 @@ class TaskGroup(FoldingGroup):
         return super().parse_args(ctx, ["list", *args])
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the subcommand. If a word that was taken for a host is none, add a suggestion.
+        """Run the subcommand, adding a suggestion if a presumed hostname is invalid.
 
-        A bare word can be a host, such as a Compose service, so only the lookup can tell. The
-        error keeps its code, because scripts see it when DNS is down.
+        A bare name can be a host, such as a Compose service, so only a DNS lookup can rule that
+        out. The error code is preserved because scripts also see it when DNS is down.
         """
         try:
             return super().invoke(ctx)
@@ -96,12 +97,12 @@ class TaskGroup(FoldingGroup):
             error.why = f"the DNS lookup failed: {error.why}"
             return f"{self._hint(ctx, word, PLAIN)}\nIf you meant a host, check its name"
         if isinstance(error, UsageError) and error.code == "usage.address":
-            # The word is not repeated: `host:secret` looks like `prefix:queue`.
+            # Do not echo the argument: `host:secret` looks like `prefix:queue`.
             return f"{error.do}\nIf you meant a queue, run:\n  {ctx.command_path} show QUEUE"
         return ""
 
     def _hint(self, ctx: click.Context, word: str, commands: Commands) -> str:
-        """Return advice for a word that may be a mistyped subcommand, or the name of a queue."""
+        """Return a hint for an argument that may be a mistyped subcommand or a queue name."""
         # `host:secret` looks like `prefix:queue`.
         show = commands.sturdis("queues show", "QUEUE" if ":" in word else word)
         meant = next((name for name, words in SYNONYMS.items() if word in words), "")
@@ -118,7 +119,7 @@ class TaskGroup(FoldingGroup):
 
 
 def _is_address(word: str) -> bool:
-    """Return whether a word has a port, or is otherwise clearly meant as a server."""
+    """Return whether an argument has a port or otherwise looks like a server address."""
     return word == "localhost" or re.fullmatch(r"(?:.*:)?[0-9.]+", word) is not None
 
 

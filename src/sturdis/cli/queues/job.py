@@ -1,4 +1,4 @@
-"""How `sturdis queues show QUEUE ID` prints a job."""
+"""Format job details for `sturdis queues show QUEUE ID`."""
 
 import json
 import math
@@ -15,7 +15,7 @@ from sturdis.queues.lookup import JobDetail
 from sturdis.text.units import counted, printable
 
 SHOWN = 20
-"""Log lines, children and lines of a stack trace that are printed; JSON has all."""
+"""Maximum number of log lines, children or stack trace lines printed in text mode."""
 
 LONGEST = 4_000
 """Values are truncated to this many characters."""
@@ -103,7 +103,7 @@ def _attempts(detail: JobDetail) -> int:
 
 
 def _decoded(detail: JobDetail, name: bytes) -> object:
-    """Return a field as a JSON value; as text if strict JSON could not hold it."""
+    """Decode a field as JSON, falling back to text if it is not strictly valid JSON."""
     stored = detail.job.fields.get(name) or b"null"
     try:
         value = loads(name.decode(), stored, int, float)
@@ -114,7 +114,7 @@ def _decoded(detail: JobDetail, name: bytes) -> object:
 
 
 def values(found: JobDetail) -> dict[str, object]:
-    """Return a job for JSON: as `queues find` gives it, and with its fields decoded."""
+    """Convert a job to the dict that `queues find` outputs, plus its decoded fields."""
     fields = found.job.fields
     texts = {"name": b"name", "error": b"failedReason", "parent": b"parentKey"}
     return {

@@ -1,4 +1,4 @@
-"""How `sturdis queues retry`, `remove` and `promote` print their plans and results."""
+"""Format plans and results for `sturdis queues retry`, `remove` and `promote`."""
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
@@ -29,7 +29,7 @@ STATES = (
 REMOVABLE = STATES[:5]
 
 CHANGEABLE = {"retry": ("failed", "completed"), "promote": ("delayed",), "remove": REMOVABLE}
-"""The states that --state can name, for each task."""
+"""Valid `--state` values for each action."""
 
 DONE = {"retry": "retried", "promote": "promoted", "remove": "removed"}
 
@@ -38,7 +38,7 @@ REASONS = 5
 
 
 def unevaluated_text(unevaluated: "Unevaluated") -> str:
-    """Return how many jobs could not be evaluated, and the first of them; empty if none."""
+    """Summarize the jobs that could not be checked against the filters, if any."""
     from sturdis.model.replies import text
 
     if not unevaluated.reasons:
@@ -54,7 +54,7 @@ def unevaluated_text(unevaluated: "Unevaluated") -> str:
 
 
 def _stayed_table(title: str, stayed: Mapping[bytes, str]) -> str:
-    """Return a row for each reason why jobs stay unchanged, with example ids; empty if none do."""
+    """Format a table of skip reasons with example job IDs, if any jobs were skipped."""
     ids: dict[str, list[str]] = {}
     for job, why in stayed.items():
         ids.setdefault(why, []).append(escaped(job.decode(errors="replace")))
@@ -64,7 +64,7 @@ def _stayed_table(title: str, stayed: Mapping[bytes, str]) -> str:
 
 
 def plan_text(plan: "Plan", file: "Path | None") -> str:
-    """Return what will be changed, what will be skipped, and where the jobs are saved."""
+    """Format a plan, including the jobs to change, the jobs to skip and the export path."""
     reasons = plan.selected.reasons
     common = reasons.most_common(REASONS)
     errors = [(f"{times:,}", printable(reason)) for reason, times in common]
@@ -118,7 +118,7 @@ def _searched_text(plan: "Plan") -> str:
 
 
 def result_text(plan: "Plan", changed: int, stayed: Mapping[bytes, str]) -> str:
-    """Return how many jobs were changed, and how many were skipped."""
+    """Format the number of jobs changed and skipped."""
     others = {
         "did not exist or did not match": len(plan.skipped),
         "could not be checked against the filters": len(plan.unevaluated.reasons),

@@ -52,7 +52,7 @@ SHOWN = 100
 
 @dataclass(frozen=True)
 class SearchOptions:
-    """The filter options, as they were typed."""
+    """The job filter options given on the command line."""
 
     states: Sequence[str]
     where: str | None
@@ -97,7 +97,7 @@ def _not_empty(_ctx: click.Context, param: click.Parameter, value: object) -> ob
 
 
 def _given_once(ctx: click.Context, parameter: click.Parameter, values: Sequence[Any]) -> Any:
-    """Refuse a repeated filter: with only the last one, a task would select more jobs."""
+    """Reject a repeated filter, since keeping only the last value would match more jobs."""
     if len(values) > 1:
         hint = "Combine the conditions with &&" if parameter.name == "where_" else "Pass only one"
         raise click.BadParameter(
@@ -113,7 +113,6 @@ ids_argument = click.argument("ids", nargs=-1, metavar="[ID…]", callback=_not_
 
 
 def _filters() -> "Sequence[Callable[[Any], Any]]":
-    """Return the filter options."""
     return (
         criterion(
             "--data",
@@ -165,7 +164,7 @@ def _filters() -> "Sequence[Callable[[Any], Any]]":
             metavar="TIME",
             help="Match jobs whose last attempt failed at or before this time.",
         ),
-        click.option("--failed-since", type=AGE, metavar="AGE", hidden=True),  # its former name
+        click.option("--failed-since", type=AGE, metavar="AGE", hidden=True),  # old name of --since
     )
 
 
@@ -354,7 +353,7 @@ def _row(match: "Found") -> tuple[str, ...]:
 
 @dataclass
 class _Searched:
-    """Counts the searched jobs, and shows the count."""
+    """Tracks and displays the number of jobs searched."""
 
     show: progress.Show
     total: int = 0
@@ -464,7 +463,7 @@ def _change(
     output: Output, action: "Action", name: str, search: "Search", target: str | None,
     place: Place, how: ChangeOptions, release: int | None = None, *, resets: bool = False,
 ) -> int:  # fmt: skip
-    """Show the plan of a task, ask, carry it out, and return the exit status."""
+    """Show the plan for an action, confirm and execute it, and return the exit code."""
     from msgspec.structs import replace
 
     from sturdis.model.bullmq.queues import named

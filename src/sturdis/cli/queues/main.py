@@ -1,4 +1,4 @@
-"""`sturdis queues`: the queues of a server in one table, and tasks for single ones."""
+"""`sturdis queues`: list a server's queues and manage individual queues."""
 
 import contextlib
 import functools
@@ -172,7 +172,7 @@ def _follow(output: Output, server: "Reached", tables: "Iterator[Table]") -> Non
 
 
 AROUND = 5
-"""The fewest screen lines that the headline, the header and the totals take."""
+"""Minimum number of terminal lines used by the headline, table header and totals."""
 
 
 def _values(target: str, overview: "Table") -> dict[str, object]:

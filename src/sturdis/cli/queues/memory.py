@@ -1,4 +1,4 @@
-"""`sturdis queues memory`: what uses the memory."""
+"""`sturdis queues memory`: break down the server's memory usage."""
 
 from typing import TYPE_CHECKING
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from sturdis.queues.check.run import Report
 
 SAMPLED, MEASURED, SEARCH_SECONDS = 2_000, 200, 10.0
-"""Deprecated: limits of the sampling that `queues.memory.measure` does."""
+"""Deprecated sampling limits for `queues.memory.measure`."""
 
 SECONDS = 20.0
 """Time limit of the scan without `--all`."""

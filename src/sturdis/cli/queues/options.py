@@ -1,4 +1,4 @@
-"""What the tasks of `sturdis queues` have in common: where the server is, and the queue."""
+"""Server options and queue arguments shared by the `sturdis queues` subcommands."""
 
 import functools
 from contextlib import contextmanager
@@ -41,7 +41,7 @@ release_option = click.option(
 
 @dataclass(frozen=True)
 class Place:
-    """The options that say where the server is, as they were typed."""
+    """Command-line options that select the server."""
 
     spec_file: Path | None
     environment: str | None
@@ -50,20 +50,20 @@ class Place:
 
     @functools.cached_property
     def spec(self) -> "Spec | None":
-        """The spec if the options name one. It is read once, as it may come from stdin."""
+        """The config selected by the options, if any. Cached because it may come from stdin."""
         return named_spec(self.spec_file, self.environment)
 
     def anywhere(
         self, output: Output, target: str | None, *verb: str
     ) -> "TargetRequest | ClusterRequest":
-        """Return the server that the options name; errors as for `ReachOptions.anywhere`."""
+        """Resolve the target server, raising the same errors as `ReachOptions.anywhere`."""
         typed = typed_spec(self.spec_file, self.environment)
         return self.reach.anywhere(output, target, self.where, *verb, typed=typed)
 
     def request(
         self, output: Output, target: str | None, *verb: str
     ) -> "tuple[TargetRequest | ClusterRequest, Spec | None]":
-        """Return the server that the options name, and the spec if they name one.
+        """Return the target server and the config, if one was specified.
 
         Raises:
             SturdisError: The options do not go together, or the spec cannot be read.
@@ -74,7 +74,7 @@ class Place:
     def reached(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
     ) -> "Iterator[Reached]":
-        """Yield the server; arguments as for `opened`.
+        """Connect to the server and yield it. Takes the same arguments as `opened`.
 
         Unless `reads_only`, it must be a master, and its name is printed first.
 
@@ -99,7 +99,7 @@ class Place:
     def opened(
         self, output: Output, target: str | None, *verb: str, reads_only: bool = False
     ) -> "Iterator[tuple[Link, str, Commands]]":
-        """Yield a connection to the server, its name, and commands that reach it.
+        """Yield a connection, the server's name, and a builder for suggested commands.
 
         Args:
             output: Where warnings go.
@@ -127,7 +127,7 @@ def place_options(command: Command) -> Command:
 
 
 def as_place(command: Command) -> Command:
-    """Pass the options of `Place` as `place` to a command that adds them in its own order."""
+    """Bundle server options that a command declares itself into its `place` argument."""
 
     @functools.wraps(command)
     def gathered(

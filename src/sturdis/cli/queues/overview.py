@@ -1,4 +1,4 @@
-"""How `sturdis queues` prints the table of all queues."""
+"""Format the overview table for `sturdis queues`."""
 
 import shutil
 import sys
@@ -21,10 +21,10 @@ COLUMNS = (
 """The columns after the name. Scripts rely on positions, so the optional `parents` comes last."""
 
 NAME_ROOM = 12
-"""If a terminal leaves less room than this for the names, the columns move closer together."""
+"""The table is compacted if the name column would be narrower than this."""
 
 SHORTEST_NAME = 8
-"""Names are never abbreviated to fewer characters."""
+"""Minimum length of an abbreviated queue name."""
 
 ALIGNED = 60
 """In a pipe, queue names of this length or more do not widen the name column."""
@@ -42,7 +42,7 @@ _PROBLEMS = {
 
 
 def text(server: str, overview: Table, most: int | None, commands: Commands = PLAIN) -> str:
-    """Return the screen, with at most `most` rows in the table."""
+    """Format the queue overview, limiting the table to `most` rows."""
     if overview.coverage.nodes > 1:
         server += f" (a Redis Cluster with {overview.coverage.nodes} masters)"
     notes = screen.lines(*_notes(overview, len(overview.rows[most:]) if most else 0, commands))
@@ -77,7 +77,7 @@ def _totals(rows: Sequence[Row]) -> str:
 
 
 def _problems(rows: Sequence[Row], most: int | None) -> Iterator[str]:
-    """Yield what the highlighted cells mean, since a pipe has no colors."""
+    """Yield a description of each highlighted problem, since piped output has no color."""
     pauses = [row for row in rows[:most] if row.pause]
     unexplained = [row for row in rows if row not in pauses]
     for state, (_column, _color, meaning) in _PROBLEMS.items():
@@ -87,7 +87,7 @@ def _problems(rows: Sequence[Row], most: int | None) -> Iterator[str]:
 
 
 def _notes(overview: Table, hidden: int, commands: Commands) -> Iterator[str]:
-    """Yield what the table leaves out."""
+    """Yield notes about queues that are missing from the table."""
     search_all = commands.sturdis("queues", "--all")
     if hidden:
         more = counted(hidden, "more queue is", "more queues are")
@@ -126,9 +126,9 @@ def _table(rows: Sequence[Row], most: int | None) -> str:
         if name_room() < NAME_ROOM:
             gap = 1
         names = table.abbreviated(names, max(SHORTEST_NAME, name_room()))
-    # Not `screen.table`, whose gap is fixed. The names are escaped already.
+    # `screen.table` has a fixed column gap, so render directly. The names are already escaped.
     titles = [paint(title.upper(), "bold") for title in ("queue", *columns)]
-    # In a pipe, a very long name stays whole, and shifts only its own row.
+    # In piped output, a very long name is not truncated and only shifts its own row.
     overhangs = [name if width is None and len(name) >= ALIGNED else "" for name in names[:most]]
     body = [
         [name.removeprefix(overhang), *(row[column] for column in columns)]
@@ -161,7 +161,7 @@ def _cells(row: Row) -> dict[str, str]:
 
 
 def _age(seconds: float) -> str:
-    # A space would shift the columns for a script.
+    # Avoid spaces, which would break scripts that split on whitespace.
     return lasting(seconds).replace(" days", "d") if seconds else "-"
 
 

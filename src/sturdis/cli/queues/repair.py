@@ -209,7 +209,7 @@ def _show(
     *,
     at: "tuple[str, Commands]",
 ) -> None:
-    """Print the plan, or what was done if there are outcomes; then the problems that are left."""
+    """Print the repair outcomes (or the plan if there are none) and remaining problems."""
     server, commands = at
     files = [file, *(outcome.export for outcome in outcomes or ())]
     exports = [path for path in files if path and path.exists()]

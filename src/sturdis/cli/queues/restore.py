@@ -1,4 +1,4 @@
-"""`sturdis queues restore`: put back what `export`, `clean` or `remove` saved."""
+"""`sturdis queues restore`: restore jobs saved by `export`, `clean` or `remove`."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

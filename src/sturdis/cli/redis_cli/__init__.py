@@ -1,4 +1,4 @@
-"""`sturdis cli`: `main.py` defines the command."""
+"""The `sturdis cli` command, defined in `main.py`."""
 
 from sturdis import former
 

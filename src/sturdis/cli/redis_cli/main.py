@@ -1,4 +1,4 @@
-"""`sturdis cli`: a small redis-cli; the embedded server brings none."""
+"""`sturdis cli`: a minimal redis-cli, since the embedded server does not include one."""
 
 import functools
 import os
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 NOT_ONE_REPLY = {
     "hello", "monitor", "psubscribe", "psync", "replconf", "ssubscribe", "subscribe", "sync",
 }  # fmt: skip
-"""Commands that answer with a stream, or change the protocol."""
+"""Commands that stream replies or change the protocol."""
 
 PROSE = {"client", "cluster", "info", "latency", "lolwut", "memory"}
-"""Commands whose replies are texts of several lines, not values."""
+"""Commands that reply with multi-line text rather than values."""
 
 PER_NODE = {"dbsize", "flushall", "flushdb", "keys", "randomkey", "scan"}
-"""Commands that sound like the whole data set, and in a Cluster cover one node."""
+"""Commands that appear to cover all keys but only apply to one Redis Cluster node."""
 
 
 @click.command(
@@ -103,7 +103,7 @@ def _send(
     db: int | None,
     words: "Sequence[str]",
 ) -> int:
-    """Send one command."""
+    """Send a command, print its reply and return the exit code."""
     from sturdis.access.reach.command import receiver
 
     try:
@@ -123,7 +123,7 @@ def _send(
 
 
 def _is_read_only(link: "Link", words: "Sequence[str]") -> bool:
-    """Return whether the server says that a command changes nothing."""
+    """Return whether the server flags a command as read-only."""
     if words[0].lower() in ("info", "ping"):
         return True
     match link.call("COMMAND", "INFO", os.fsencode(words[0])):
@@ -145,7 +145,7 @@ def _warn_of_one_node(output: Output, server: "Reached", words: "Sequence[str]")
 def _prompt(
     output: Output, request: "TargetRequest | ClusterRequest", spec: "Spec | None", db: int | None
 ) -> int:
-    """Send what is typed at a prompt."""
+    """Run an interactive prompt that sends each line to the server."""
     from sturdis.access.reach.command import OF_A_SENTINEL, receiver
     from sturdis.cli.redis_cli import prompt
 
@@ -192,7 +192,7 @@ def _show(output: Output, words: "Sequence[str]", reply: "Reply") -> int:
 
 
 def _refuse_streams(words: "Sequence[str]") -> None:
-    """Refuse commands that do not get exactly one reply.
+    """Reject commands that do not return exactly one reply.
 
     Raises:
         UsageError: `usage`.
@@ -207,7 +207,10 @@ def _refuse_streams(words: "Sequence[str]") -> None:
 
 
 def _is_answered_once(words: "Sequence[str]") -> bool:
-    """Return whether a command gets exactly one reply. `CLIENT REPLY` may come as one word."""
+    """Return whether a command returns exactly one reply.
+
+    `CLIENT REPLY` is also recognized when it is passed as a single argument.
+    """
     name, *rest = " ".join(words).lower().split() or [""]
     silenced = (name, *rest[:1]) == ("client", "reply") and rest[1:2] != ["on"]
     return name not in NOT_ONE_REPLY and not silenced

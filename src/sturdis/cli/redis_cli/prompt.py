@@ -1,4 +1,4 @@
-"""A prompt for Redis commands, with a history that never holds a password."""
+"""Interactive Redis prompt that keeps passwords out of its history."""
 
 import contextlib
 import os
@@ -34,7 +34,7 @@ def has_secret(line: str) -> bool:
 
 
 class Prompt:
-    """Sends what is typed on a terminal to one server, and prints the replies.
+    """An interactive prompt that sends commands to a server and prints the replies.
 
     Args:
         output: Where errors are printed.
@@ -104,7 +104,7 @@ def _split(line: str) -> list[str]:
 
 
 def _lines(prompt: Prompt) -> Iterator[str]:
-    """Yield what is typed, but no empty lines."""
+    """Yield non-empty input lines until the user exits."""
     with _history() as remember:
         while True:
             try:
@@ -128,7 +128,7 @@ def _history() -> Iterator[Callable[[str], None]]:
     """Load and save the readline history, and yield the function that adds a line to it."""
     try:
         import readline
-    except ImportError:  # some builds of Python have none
+    except ImportError:  # some Python builds lack readline
         yield lambda _line: None
         return
     readline.set_auto_history(False)

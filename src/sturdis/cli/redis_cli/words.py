@@ -1,4 +1,4 @@
-"""The command line of `sturdis cli`: our options, those of redis-cli, then the Redis command."""
+"""Parse `sturdis cli` arguments: Sturdis options, redis-cli options and the Redis command."""
 
 from collections.abc import Sequence
 
@@ -22,20 +22,22 @@ NAMING_A_SERVER = {
     OPTION, "-u", "-h", "-p", "--master-name", "--db", "-n", "--namespace", "--context", "--spec",
     "--env",
 }  # fmt: skip
-"""Options that say where a command runs."""
+"""Options that select the server or database."""
 
 
 class RedisCliCommand(TargetCommand):
-    """A command whose words after the first argument are a Redis command."""
+    """A command that treats its trailing arguments as a Redis command."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse an option that names a server after the Redis command, which would run elsewhere.
+        """Parse the arguments, rejecting server options placed after the Redis command.
+
+        Such options would be ignored, so the command would run on the wrong server.
 
         Raises:
             UsageError: `usage`.
         """
-        # Only on its own: otherwise -h names a host, and printing help would let a health check
-        # pass.
+        # -h means --help only when used alone. Otherwise it specifies a host, and printing the help
+        # would make a health check pass.
         if args == ["-h"]:
             args = ["--help"]
         arguments = self.split(ctx, args).arguments
@@ -49,7 +51,7 @@ class RedisCliCommand(TargetCommand):
 
 
 def _refuse_late_target(words: Sequence[str]) -> None:
-    """Refuse `del KEY redis://…`: it would delete KEY on the default server."""
+    """Reject `del KEY redis://…`, which would delete KEY on the default server."""
     if words[0].lower() in DELETING and words[2:] and addresses.has_scheme(words[-1]):
         raise UsageError(
             "usage",
@@ -63,7 +65,7 @@ def _refuse_late_target(words: Sequence[str]) -> None:
 
 
 def _literal(words: Sequence[str], options: set[str]) -> list[str]:
-    """Return the Redis command, without a `--` that protects words that look like our options."""
+    """Return the Redis command, dropping any `--` used to escape option-like arguments."""
     ours = [index for index, word in enumerate(words) if word.partition("=")[0] in options]
     if ours and "--" in words[: ours[0]]:
         index = words.index("--")
@@ -86,10 +88,10 @@ def _literal(words: Sequence[str], options: set[str]) -> list[str]:
 def named_target(
     target: str | None, url: str | None, host: str | None, port: int | None
 ) -> str | None:
-    """Return the address that --target, or redis-cli's -u, -h and -p name; None: none does.
+    """Return the address given by --target, -u, or -h and -p, or None if there is none.
 
     Raises:
-        UsageError: `usage`: several do; `usage.address`.
+        UsageError: `usage` if several addresses are given, or `usage.address` if one is invalid.
     """
     named = [address for address in (target, url) if address is not None]
     if host is not None or port is not None:

@@ -1,4 +1,4 @@
-"""`sturdis restore`: `main.py` defines the command."""
+"""The `sturdis restore` command, defined in `main.py`."""
 
 from sturdis import former
 

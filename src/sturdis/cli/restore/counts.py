@@ -1,7 +1,7 @@
-"""Counts the jobs of a restore from a backup in the same way as the list of losses.
+"""Count restored jobs consistently with the list of losses.
 
-That list counts unfinished jobs. A plan counts by the state in which jobs are written, where a job
-that was active is a failed one.
+The list of losses counts unfinished jobs. A restore plan counts jobs by the state they are written
+in, so previously active jobs appear as failed.
 """
 
 from collections import Counter
@@ -21,16 +21,16 @@ _ORDER = ("waiting", "prioritized", "paused", "delayed", "waiting-children", "ac
 
 @dataclass(frozen=True)
 class Counts:
-    """The jobs of a plan."""
+    """Job counts for a restore plan."""
 
     by_queue: Mapping[Queue, Counter[str]]
-    """By state, without the jobs of `held_back`."""
+    """Job counts per queue and state, excluding `held_back` jobs."""
     held_back: int
-    """Jobs that `keepLastIfActive` held back, which no loss counts."""
+    """Number of jobs held back by `keepLastIfActive`, which are not counted as lost."""
 
     @classmethod
     def of(cls, plan: Plan, outcomes: Sequence[Outcome]) -> "Counts":
-        """Count a plan, given the fates of its jobs."""
+        """Count the jobs in a plan, using `outcomes` to identify active and held-back jobs."""
         by_queue: dict[Queue, Counter[str]] = {}
         for (queue, state), number in (+plan.jobs).most_common():
             by_queue.setdefault(queue, Counter())[state] = number
@@ -46,7 +46,7 @@ class Counts:
 
     @property
     def states(self) -> Counter[str]:
-        """The jobs of all queues."""
+        """Job counts by state, summed over all queues."""
         return sum(self.by_queue.values(), Counter[str]())
 
     @property
@@ -56,7 +56,7 @@ class Counts:
 
     @property
     def main(self) -> int:
-        """The number in the headline: the unfinished jobs, or the finished ones if none is."""
+        """The number of unfinished jobs, or of finished jobs if there are no unfinished ones."""
         return self.unfinished or self.states.total()
 
     @property
@@ -65,7 +65,7 @@ class Counts:
         return self.states.total() - self.main + self.held_back
 
     def table(self, most: int) -> str:
-        """Return the jobs of the headline for the first `most` queues."""
+        """Format the jobs counted in the headline as a table of up to `most` queues."""
         hidden = FINISHED if self.unfinished else ()
         rows = {
             queue.short: shown
@@ -75,7 +75,7 @@ class Counts:
         return states_table(rows, most)
 
     def also(self, schedulers: int, *, has_settings: bool) -> str:
-        """Return the sentence on what is restored besides the jobs of the headline."""
+        """Describe the items restored in addition to the jobs counted in the headline."""
         parts = [*self._other_jobs()]
         if schedulers:
             parts.append(counted(schedulers, "scheduler"))
@@ -92,7 +92,7 @@ class Counts:
             yield f"{counted(self.held_back, 'job')} held back by keepLastIfActive"
 
     def difference(self, listed: int | None) -> str:
-        """Return the sentence that explains why a loss was `listed` with another number."""
+        """Explain why the restored job count differs from the `listed` size of the loss."""
         # A loss that raises no alert may count failed jobs too.
         if listed is None or listed in (self.main, self.states.total()):
             return ""
@@ -114,7 +114,7 @@ def _outcome_of(queue: Queue, outcomes: Sequence[Outcome]) -> Outcome | None:
 
 
 def states_table(by_queue: Mapping[str, Mapping[str, int]], most: int) -> str:
-    """Return a row for each of the first `most` queues, with a column for each state in use."""
+    """Format job counts as a table of up to `most` queues, with one column per state."""
     rows, more = [*by_queue.items()][:most], [*by_queue.values()][most:]
     used = {state for _name, counts in rows for state, jobs in counts.items() if jobs}
     states = [*(state for state in _ORDER if state in used), *sorted(used.difference(_ORDER))]

@@ -1,4 +1,4 @@
-"""The plan, question and report of a restore of jobs: `queues restore` and `restore --queue`."""
+"""Plan, confirm and report job restores for `queues restore` and `restore --queue`."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -35,7 +35,7 @@ from sturdis.text.pasteable import COMMAND_INDENT
 from sturdis.text.units import counted
 
 SHOWN = 8
-"""Maximum number of job ids or line numbers in one message; JSON has all."""
+"""Maximum number of job IDs or line numbers per message. JSON output is not truncated."""
 
 SHOWN_QUEUES = 20
 
@@ -44,7 +44,7 @@ SHOWN_CHILDREN = 20
 
 @dataclass(frozen=True)
 class Choices:
-    """The options of the command."""
+    """Command-line options for a job restore."""
 
     dry_run: bool = False
     yes: bool = False
@@ -55,35 +55,35 @@ class Choices:
 
 @dataclass(frozen=True)
 class Origin:
-    """Where the jobs of an export file came from, and what that adds to the plan and the result."""
+    """The source of the jobs being restored, with source-specific notes and hooks."""
 
     heading: Sequence[str] = ()
-    """Sentences on where the jobs come from."""
+    """Sentences describing the source of the jobs."""
     values: Mapping[str, object] = field(default_factory=dict)
-    """Further fields for JSON."""
+    """Extra fields for the JSON output."""
     notes: Sequence[str] = ()
-    """The last notes of the plan. An indented line in a note is a command."""
+    """Notes appended to the plan. Indented lines are rendered as commands."""
     prepare: Callable[[Link], None] = lambda _link: None
-    """Called after the user has agreed, before the first job is written."""
+    """Called after the user confirms and before the first job is written."""
     closing: Sequence[str] = ()
-    """The last notes of the result."""
+    """Notes appended to the result."""
     again: bool = False
     """Whether to restore jobs even if they may have run since they were saved."""
     skipped: int = 0
-    """Jobs that are not in the file, since the server has them or they ran."""
+    """Number of jobs omitted from the file because they still exist or have already run."""
     saved: Saved | None = None
-    """The parsed contents of a file that the user named; None for a restore from a backup."""
+    """The parsed user-supplied export file, or None when restoring from a backup."""
     repeat: str = ""
-    """For a named file, the command line to repeat with further options; otherwise empty."""
+    """Base command for suggested reruns. Empty unless the user supplied the file."""
     conclude: Callable[[Link], None] = lambda _link: None
     """Called after the last job is written."""
     outcomes: Sequence[Outcome] | None = None
-    """For a restore from a backup, the fates of the jobs."""
+    """Per-queue job outcomes, or None unless restoring from a backup."""
     listed: int | None = None
-    """The number of jobs with which the restored loss is listed."""
+    """The job count shown for this loss in the list of losses."""
 
     def counts(self, plan: Plan) -> Counts | None:
-        """Return a plan's jobs as the list of losses counts them; None for a named file."""
+        """Count a plan's jobs like the list of losses, or return None for a user's file."""
         return None if self.outcomes is None else Counts.of(plan, self.outcomes)
 
 
@@ -99,10 +99,10 @@ class Done:
 
 
 def run(output: Output, server: Reached, path: Path, origin: Origin, choices: Choices) -> int:
-    """Show what restoring a file would change, ask, restore it, and return the exit status.
+    """Restore jobs from a file after the user confirms the plan, and return the exit code.
 
-    The status is `CHECK_FAILED` if the file is the undo of a command such as `queues remove`, and
-    something could not be put back.
+    The exit code is `CHECK_FAILED` if the file was saved to undo a command such as `queues remove`
+    and could not be fully restored.
     """
     done = perform(output, server, path, origin, choices)
     output.answer(done.values, done.text)
@@ -184,7 +184,7 @@ def _restore(
 def _write_mapping(
     output: Output, server: Reached, renamed: Sequence[Conflict], file: Path | None = None
 ) -> Path | None:
-    """Save the new ids before the jobs get them, so that an interruption loses none."""
+    """Save the new job IDs before assigning them, so that they survive an interruption."""
     if not renamed:
         return None
     try:
@@ -198,7 +198,7 @@ def _write_mapping(
 
 
 def plan_text(plan: Plan, origin: Origin, commands: Commands = PLAIN) -> str:
-    """Return what a restore changes, and what it leaves out."""
+    """Format a restore plan, including the jobs it skips."""
     if counts := origin.counts(plan):
         total, table = counts.main, counts.table(SHOWN_QUEUES)
     else:
@@ -221,7 +221,7 @@ def _by_state(states: Mapping[str, int]) -> str:
 
 
 def notes_text(notes: Iterable[str]) -> str:
-    """Return sentences, and the indented commands between them."""
+    """Format notes as paragraphs, rendering indented lines as commands."""
     return "\n".join(
         screen.command(line.strip()) if line.startswith(COMMAND_INDENT) else screen.paragraph(line)
         for note in notes
@@ -232,7 +232,7 @@ def notes_text(notes: Iterable[str]) -> str:
 def plan_lines(
     plan: Plan, origin: Origin | None = None, commands: Commands = PLAIN
 ) -> Iterator[str]:
-    """Yield the notes on what the table of a plan does not show."""
+    """Yield the notes printed below the plan's table."""
     if origin and (counts := origin.counts(plan)):
         also = counts.also(plan.schedulers, has_settings=bool(plan.settings))
         yield from filter(None, (also, counts.difference(origin.listed)))
@@ -262,7 +262,7 @@ def _beside_jobs(plan: Plan) -> Iterator[str]:
 
 
 def _were_active(counts: Counts, commands: Commands) -> Iterator[str]:
-    """Yield how to review the interrupted jobs. A blind retry would repeat finished work."""
+    """Yield advice on reviewing interrupted jobs, since a blind retry could repeat work."""
     queues = [queue for queue, states in counts.by_queue.items() if states[WAS_ACTIVE]]
     if not queues:
         return
@@ -279,7 +279,7 @@ def _were_active(counts: Counts, commands: Commands) -> Iterator[str]:
 
 
 def _waiting_parents(children: Sequence[FailedChild], commands: Commands) -> Iterator[str]:
-    """Yield the parents that failed children hold up, and the commands that end their wait."""
+    """Yield notes on parents blocked by failed children, with commands to unblock them."""
     if not children:
         return
     parents = [*dict.fromkeys(units.printable(child.parent) for child in children)]
@@ -405,7 +405,7 @@ def _ids(jobs: Sequence[Conflict]) -> str:
 
 
 def _job_values(jobs: Sequence[Conflict], origin: Origin) -> list[dict[str, object]]:
-    # A file that the user has named may not record its database, so there `db` can be null.
+    # A user-supplied file may not record its database, in which case `db` is null.
     return [
         queue_values(job.queue)
         | ({"db": job.queue.db} if origin.saved else {})
@@ -421,7 +421,7 @@ def _child_values(children: Sequence[FailedChild]) -> list[dict[str, object]]:
 
 
 def plan_values(plan: Plan, origin: Origin | None = None) -> dict[str, object]:
-    """Return a plan for JSON."""
+    """Convert a plan to a JSON-serializable dict."""
     origin, by_queue, saved = origin or Origin(), _by_queue(plan), plan.saved
     counts = origin.counts(plan)
     return {

@@ -1,4 +1,4 @@
-"""`sturdis restore STORE --into SERVER` alone: lists the losses, and asks which to restore."""
+"""List losses and ask which to restore, for a plain `sturdis restore STORE --into SERVER`."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,12 +15,12 @@ from sturdis.model.address import without_passwords
 from sturdis.text import units
 
 MOST_IN_TURN = 5
-"""Up to this many certain losses are offered one after the other, without asking which."""
+"""Maximum number of confirmed losses to offer one by one without a selection prompt."""
 
 
 @dataclass(frozen=True)
 class Listing:
-    """Shows the losses that a backup offers."""
+    """Displays the losses that can be restored from a backup."""
 
     status: Status
     options: Sequence[str] = ()
@@ -42,7 +42,7 @@ class Listing:
         )
 
     def uncertain_text(self, losses: Sequence[Loss]) -> str:
-        """Return why losses are restored only on request, and the command for each."""
+        """Explain why each loss is not restored by default, and how to restore it anyway."""
         return screen.lines(
             *(
                 screen.suggestion(
@@ -62,7 +62,7 @@ class Listing:
         return screen.sections(faults, loss_screen.notes_text(notes))
 
     def values(self, offer: Offer) -> dict[str, object]:
-        """Return the losses and the backup's warnings for JSON."""
+        """Convert the losses and the backup's warnings to a JSON-serializable dict."""
         status = self.status
         losses = [
             loss_screen.values(loss, status.advice, self.options)
@@ -78,7 +78,7 @@ class Listing:
         if not output.json:
             output.text(self.text(offer))
             output.aside("")
-        # A list is not an error, and neither is the backup mode.
+        # Do not report a list of losses or an unsupported backup mode as an error.
         if not output.json and (offer.losses or refusal.code == "archive.foreign"):
             output.aside(_explained(refusal))
         else:
@@ -100,7 +100,7 @@ class Listing:
         output.text(screen.sections(self.text(offer), screen.lines(screen.DRY_RUN, advice)))
 
     def ask(self, output: Output, offer: Offer, *, is_dry_run: bool = False) -> list[Loss]:
-        """Show the losses, and return those whose plans the user gets to see.
+        """Show the losses and return the selected ones, prompting the user if necessary.
 
         Raises:
             CancelledError: `usage.not_agreed`: none was chosen, and this is not a dry run.
@@ -134,7 +134,7 @@ class Listing:
 
 
 def _overview(offer: Offer, explained: Sequence[Loss], *, is_numbered: bool = False) -> str:
-    """Return the headline, the table, and the remarks on the losses in `explained`."""
+    """Format the headline, the table of losses, and notes on the given losses."""
     certain = [loss for loss in offer.losses if loss.is_certain]
     if not offer.losses:
         headline = screen.headline("No lost jobs found")
@@ -153,7 +153,7 @@ def _overview(offer: Offer, explained: Sequence[Loss], *, is_numbered: bool = Fa
 
 
 def _explained(refusal: SturdisError, start: str = "") -> str:
-    """Return a refusal as plain sentences."""
+    """Format an error as plain sentences, with passwords redacted."""
     reason = without_passwords(f"{start}{refusal.what}: {refusal.why}")
     steps = units.capitalized(without_passwords(refusal.do, keep_users=True))
     return screen.lines(screen.paragraph(loss_screen.sentence(reason)), screen.advice(steps))

@@ -199,7 +199,7 @@ def _refuse_with_loss(typed: Typed, *, has_point: bool) -> None:
 
 
 def _needs_queue(typed: Typed) -> UsageError | None:
-    """Return the error for an option that a restore of all data does not take."""
+    """Return an error if a given option is not valid for a full restore, or None."""
     unused = [name for name in _QUEUE_OPTIONS if getattr(typed, name)]
     if not unused:
         return None
@@ -213,7 +213,10 @@ def _needs_queue(typed: Typed) -> UsageError | None:
 
 
 def _restore_all_or_losses(output: Output, typed: Typed) -> int:
-    """Restore all data into an empty server. Otherwise, or if there is none, offer the losses."""
+    """Run a full restore into an empty server, or offer to restore individual losses.
+
+    Losses are offered if a full restore is not possible or there is no data to restore.
+    """
     from sturdis.data.restore import plan
     from sturdis.data.restore.queues import offer
 
@@ -245,7 +248,7 @@ def _restore_all_or_losses(output: Output, typed: Typed) -> int:
 
 
 def _latest_point_values(output: Output, typed: Typed) -> dict[str, object]:
-    """Return the latest restore point for the JSON of a dry run; empty if it cannot be loaded."""
+    """Return the latest restore point for dry-run JSON, or an empty dict if loading fails."""
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
     from sturdis.data.restore import plan, run
@@ -263,7 +266,7 @@ def _latest_point_values(output: Output, typed: Typed) -> dict[str, object]:
 
 
 def _destination(typed: Typed) -> "Destination | SturdisError":
-    """Return the server that takes all data, or the reason why only lost jobs can be restored."""
+    """Return the destination for a full restore, or the error that prevents one."""
     from sturdis.data.archive import segments
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.restore import run
@@ -278,7 +281,7 @@ def _destination(typed: Typed) -> "Destination | SturdisError":
 
 
 def _listing(output: Output, typed: Typed, obstacle: SturdisError | None) -> "Listing":
-    """Find the losses. If that fails, `obstacle` is the error to end with."""
+    """Find the losses, falling back to the original error if they cannot be listed."""
     from sturdis.access.reach.server import at_address
     from sturdis.cli.restore.losses import Listing
     from sturdis.data.archive.advice import Advice
@@ -299,7 +302,7 @@ def _listing(output: Output, typed: Typed, obstacle: SturdisError | None) -> "Li
 
 
 def _resolve(output: Output, typed: Typed, wanted: "Wanted") -> "Resolved":
-    """Return the restore point of a whole server."""
+    """Resolve the restore point for a full restore."""
     from msgspec.structs import replace
 
     from sturdis.cli.restore import point
@@ -380,7 +383,10 @@ def _restore_all(output: Output, typed: Typed, wanted: "Wanted") -> int:
 def _staged(
     output: Output, typed: Typed, wanted: "Wanted", into: "Destination | None" = None
 ) -> Iterator[tuple["Restored", "Resolved", Callable[[], int]]]:
-    """Load all data for a server. Yield it, its point, and a function that asks and writes."""
+    """Stage a full restore without writing to the destination.
+
+    Yield the staged data, its restore point, and a callback that confirms and writes it.
+    """
     from sturdis.cli.restore import point
     from sturdis.data.archive.stores.opening import open_store
     from sturdis.data.archive.stream.damage import recording_damage
@@ -424,7 +430,7 @@ def _print(output: Output, typed: Typed, restored: "Restored", resolved: "Resolv
         return
     if typed.dry_run:
         text = screen.sections(point.text(restored, typed.store, resolved), screen.DRY_RUN)
-    elif typed.is_server:  # its plan was shown before the question
+    elif typed.is_server:  # the plan was already printed before the prompt
         text = point.result_text(restored, typed.server)
     else:
         text = point.result_text(

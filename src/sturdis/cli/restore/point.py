@@ -1,4 +1,4 @@
-"""Chooses and prints the point to which a whole server is restored."""
+"""Select and format the restore point for a full restore."""
 
 from collections.abc import Iterator
 
@@ -20,19 +20,19 @@ from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
 SHOWN = 10
-"""Maximum number of queues in the text output; JSON has all."""
+"""Maximum number of queues in the text output. JSON output is not truncated."""
 
 SHOWN_FLUSHES = 3
 """Maximum number of other flushes mentioned besides the chosen one."""
 
 SHOWN_GAPS = 3
-"""Maximum number of gaps in the archive that are printed."""
+"""Maximum number of backup gaps to print."""
 
 
 def values(
     restored: Restored, resolved: Resolved, store: str, *, is_server: bool
 ) -> dict[str, object]:
-    """Return a restore point for JSON."""
+    """Convert a restore point to a JSON-serializable dict."""
     accident = resolved.accident and resolved.accident.values()
     other_flushes = [
         flush.event.values() | {"deleted_jobs": flush.deleted_jobs}
@@ -77,7 +77,7 @@ def result_text(restored: Restored, program: str | None, *parts: str) -> str:
 
 
 def resume_text(restored: Restored) -> str:
-    """Return how to resume the queues that a full restore has paused; empty if there are none."""
+    """Return a hint on resuming the paused queues, or an empty string if none were paused."""
     if not (restored.paused and restored.jobs):
         return ""
     purpose = "All queues are paused. To let workers continue, run:"
@@ -95,7 +95,7 @@ def _content(restored: Restored) -> str:
 
 
 def details(restored: Restored, store: str, resolved: Resolved) -> str:
-    """Return a restore point with its queues, and what it does not contain."""
+    """Format a restore point, its queues, and notes on any data it lacks."""
     latest = " (the latest)" if restored.is_latest else ""
     wanted = resolved.point
     requested = times.shown(wanted.time_ms) if isinstance(wanted, plan.AtTime) else ""
@@ -133,7 +133,7 @@ def _limits(restored: Restored, resolved: Resolved) -> Iterator[str]:
 
 
 def ask_which(output: Output, error: AmbiguousError, *, yes: bool) -> Resolved:
-    """On a terminal, ask which of several bulk deletions is meant; else raise the error."""
+    """Ask the user to pick a bulk deletion, or raise `error` if not interactive."""
     if yes or output.json or not cli_output.can_ask():
         raise error
     choices = error.choices[-points.SHOWN :]

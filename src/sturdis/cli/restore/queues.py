@@ -65,11 +65,11 @@ _FATES = {
         "that you can retry them with `queues retry`. To run them again now, add --rerun-active."
     ),
 }
-"""For each reason why a job is not restored as it was: a note, with a place for the jobs."""
+"""Message templates, keyed by the reason a job is skipped or restored differently."""
 
 
 def wait_for_archiver(output: Output, store: str, link: Link) -> bool:
-    """Wait until the archive has all that the server wrote; else warn, and return False."""
+    """Wait for the backup to catch up, or warn and return False if it does not."""
     return from_stream.wait_for_archiver(open_store(store), link, output.warning)
 
 
@@ -115,7 +115,8 @@ def recover(
             recovery = _find(source, request, server, path)
         left_out = find_left_out(recovery.exported_queues)
         origin = origin_of(source, recovery, request.store, server, left_out, loss=loss)
-        # --to TIME covers all later accidents, and an undecrypted part of the archive may hide one.
+        # --to TIME covers all later bulk deletions, and an undecrypted part of the backup may hide
+        # one.
         status = UNDETERMINED if recovery.unopened and recovery.since_ms is not None else OK
         if recovery.outcomes and server:
             done = restore_jobs.perform(output, server, path, origin, choices)
@@ -166,7 +167,7 @@ def _searched(queues: Sequence[Queue], db: int | None) -> str:
 
 @contextmanager
 def _advising_other_databases(find_left_out: FindLeftOut) -> Iterator[None]:
-    """If no matching accident is found, add the losses in other databases to the error."""
+    """If no matching bulk deletion is found, add losses in other databases to the error."""
     try:
         yield
     except ArchiveError as error:
@@ -228,7 +229,7 @@ def origin_of(
 
 
 def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
-    """Yield the plan's lines on jobs and schedulers that are skipped, or restored differently."""
+    """Yield notes about jobs and schedulers that are skipped or restored differently."""
     for fate, note in _FATES.items():
         if number := sum(outcome.jobs[fate] for outcome in outcomes):
             ids = _ids(outcomes, [outcome.examples.get(fate, ()) for outcome in outcomes])
@@ -239,7 +240,7 @@ def fate_lines(outcomes: Sequence[Outcome]) -> Iterator[str]:
 
 
 def _limits(recovery: Found) -> Iterator[str]:
-    """Yield the plan's caveats: unknown outcomes, queues to pause, and accidents not undone."""
+    """Yield caveats about unknown outcomes, queues to pause and unrestored deletions."""
     if recovery.unopened:
         yield f"Unknown: {recovery.unopened}"
     doubtful = [outcome for outcome in recovery.outcomes if outcome.jobs["unknown"]]

@@ -41,7 +41,7 @@ SEARCHING_AGAIN = (
 
 
 class Recovery:
-    """The restores of queues that one command makes, and the check that follows them."""
+    """Runs the queue restores for one command, then checks for stuck jobs."""
 
     def __init__(self, output: Output, typed: Typed) -> None:
         self._output, self._typed = output, typed
@@ -56,7 +56,7 @@ class Recovery:
         """The queues to check, by the address through which they were restored."""
 
     def of_queues(self, wanted: plan.Wanted) -> int:
-        """Restore what `--queue` or `--all-queues` selects, and return the exit code."""
+        """Restore the queues selected by `--queue` or `--all-queues` and return the exit code."""
         output, typed, source = self._output, self._typed, self._source
         request = replace(self._request, wanted=wanted)
         with self._restoring():
@@ -94,12 +94,13 @@ class Recovery:
         return OK
 
     def of_losses(self, losses: Sequence[Loss], *, in_all_databases: bool = True) -> int:
-        """Restore losses, each after its own question, and return the exit code.
+        """Confirm and restore each loss in turn, and return the exit code.
 
         `in_all_databases` overrides a database in the address, for losses chosen from a list.
         """
         status, results = OK, list[dict[str, object]]()
-        # Restored jobs go to the front of their queue, so the oldest run first in this order.
+        # Restored jobs go to the front of the queue. Restore newest first so that the oldest run
+        # first.
         for number, loss in enumerate(sorted(losses, key=lambda loss: -loss.time_ms)):
             if number and not self._output.json:
                 self._output.aside("")
@@ -157,7 +158,7 @@ class Recovery:
             raise
 
     def _values(self, results: Sequence[dict[str, object]]) -> dict[str, object]:
-        """Return the JSON of `--loss`. For one loss, it also has the fields of `--queue`."""
+        """Build the JSON output for `--loss`, adding the `--queue` fields for a single loss."""
         typed, server = self._typed, self._server
         values = {"target": server and server.name, "dry_run": typed.dry_run, "store": typed.store}
         totals = {
@@ -168,7 +169,7 @@ class Recovery:
         return {**values, **totals, **single, "losses": results}
 
     def _fail(self, error: SturdisError, results: Sequence[dict[str, object]]) -> int:
-        """End with an error, but still report the losses that were restored before it."""
+        """Report an error along with any losses that were restored before it occurred."""
         if not results:
             raise error
         self._output.error(error, {"losses": results, **self._check()})

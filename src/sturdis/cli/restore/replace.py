@@ -1,4 +1,4 @@
-"""`sturdis restore --replace`: the plan, the question, and the command that undoes it."""
+"""`sturdis restore --replace`: replace a running server's data after confirmation."""
 
 from collections.abc import Callable
 from typing import TYPE_CHECKING
@@ -36,7 +36,10 @@ def run(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    """Show the plan, ask, and replace the server's data; `describe` formats the restore point."""
+    """Show the plan, ask for confirmation and replace the server's data.
+
+    `describe` formats the restore point.
+    """
     import msgspec
 
     from sturdis.cli.restore.point import resume_text

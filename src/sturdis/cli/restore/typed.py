@@ -17,7 +17,7 @@ class Typed:
     store: str
     moment: str
     place: str | None
-    """--into, or the target."""
+    """The destination, from --into or the target address."""
     is_server: bool
     loss: Sequence[str]
     queue: Sequence[str]
@@ -34,10 +34,10 @@ class Typed:
     dry_run: bool
     yes: bool
     target: Callable[[], "TargetRequest"]
-    """Returns the server that `place` names, or else the default one."""
+    """Callback that resolves `place` to a server, falling back to the default server."""
 
     def repeated(self) -> list[str]:
-        """Return the options that a suggested command for a loss repeats."""
+        """Return the arguments to carry over into suggested restore commands."""
         flags = {
             "--include-removed": self.include_removed,
             "--new-ids": self.new_ids,

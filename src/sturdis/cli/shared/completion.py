@@ -1,4 +1,4 @@
-"""What Tab offers as values: paths, drills, environments and kubectl contexts.
+"""Shell completion for paths, drills, environments and kubectl contexts.
 
 Nothing here connects to a server. Errors yield no candidates, since a message would be printed
 into the user's command line.
@@ -34,7 +34,7 @@ class _PathText(click.types.StringParamType):
 
 
 def offer_paths(parameters: Iterable[click.Parameter]) -> None:
-    """Complete file names for plain text parameters whose placeholder stands for a path."""
+    """Enable filename completion for string parameters whose metavar denotes a path."""
     for parameter in parameters:
         if parameter.type is click.STRING and parameter.metavar in _PATH_PLACEHOLDERS:
             parameter.type = _PathText()

@@ -1,4 +1,4 @@
-"""Says what a run will cost, where a provider bills each command."""
+"""Estimate the cost of a run on providers that bill per Redis command."""
 
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
@@ -7,12 +7,12 @@ from sturdis.cli.shared.output import Output
 
 
 class Cost(NamedTuple):
-    """An upper estimate of the Redis commands that a verb sends. A test checks the figures."""
+    """Upper estimate of the Redis commands a subcommand sends, verified by a test."""
 
     fixed: int
     per_queue: int
     per_key: float = 0.0
-    """Commands per key on the server; 0 unless the verb reads every job."""
+    """Commands per key on the server, or 0 unless the subcommand reads every job."""
 
 
 COSTS: Mapping[str, Cost] = {
@@ -28,14 +28,14 @@ COSTS: Mapping[str, Cost] = {
     "queues find": Cost(100, 50, 4),
     "queues clean": Cost(100, 500, 6),
 }
-"""Other verbs send a few commands for each job that they are given."""
+"""Cost per subcommand. Unlisted subcommands send only a few commands per job."""
 
 KEYS_A_STEP = 1_000
 """Keys covered by one SCAN call."""
 
 
 def describe(provider: str, verb: str, keys: int | None) -> str | None:
-    """Return a line on the commands that a verb will send; None: it has no estimate."""
+    """Describe how many Redis commands a subcommand sends, or return None if unknown."""
     cost = COSTS.get(verb)
     if cost is None:
         return None
@@ -50,7 +50,7 @@ def describe(provider: str, verb: str, keys: int | None) -> str | None:
 
 
 def announcer(output: Output, verb: Sequence[str]) -> Callable[[str, int | None], None]:
-    """Return a callback that prints a verb's cost once, given the provider and the key count."""
+    """Return a callback that takes the provider and key count, and prints the cost once."""
     is_printed = False
 
     def announce(provider: str, keys: int | None) -> None:

@@ -1,4 +1,4 @@
-"""The option `--debug`, and what it logs about the process and the command line."""
+"""The `--debug` option and logging of process and command-line details."""
 
 import functools
 import os
@@ -20,7 +20,7 @@ LIBRARIES = ("apprise", "bullmq", "click", "hiredis", "httpx2", "msgspec", "obst
 
 @functools.cache
 def option() -> click.Option:
-    """Return the option, which every command has."""
+    """Return the `--debug` option shared by all commands."""
 
     def switch(ctx: click.Context, _option: click.Parameter, is_given: bool) -> None:
         if is_given and not ctx.resilient_parsing:
@@ -37,7 +37,7 @@ def option() -> click.Option:
 
 
 def start() -> None:
-    """Switch the log on, and begin it with the versions."""
+    """Enable debug logging and log version information."""
     if debug_log.is_on():
         return
     debug_log.switch_on()

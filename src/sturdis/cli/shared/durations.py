@@ -18,7 +18,7 @@ class Seconds(click.FloatRange):
     def convert(
         self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """Return the number."""
+        """Parse a duration and check that it is within range."""
         try:
             number = float(value)
         except ValueError:
@@ -39,7 +39,7 @@ class Days(Seconds):
 
 
 def unix_time(text: str) -> float:
-    """Return an ISO 8601 time in Unix seconds. It needs a time zone, so that none is guessed."""
+    """Convert an ISO 8601 time to Unix seconds, requiring a time zone to avoid ambiguity."""
     from datetime import datetime
 
     example = "such as 2026-03-01T14:30:00Z or 2026-03-01T15:30+01:00"

@@ -22,7 +22,7 @@ CANCEL_SECONDS = 5
 
 
 class EvictionGuard:
-    """Acts on the risk that each login of one command finds."""
+    """Handles the eviction risk detected each time a command connects to the server."""
 
     def __init__(self, output: Output, verb: Sequence[str]) -> None:
         words = " ".join(verb).split()
@@ -40,7 +40,7 @@ class EvictionGuard:
         """
         if risk.refusal and self._may_stop:
             raise risk.refusal
-        # A later login must not stop a restore halfway, or a backup that is running.
+        # A reconnect must not abort a restore or backup that is already in progress.
         self._may_stop = False
 
         if risk.warning and self._may_warn:

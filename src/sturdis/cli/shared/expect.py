@@ -1,4 +1,4 @@
-"""The option `--expect`, and the spec's key of that name."""
+"""The `--expect` option and the matching `expect` config key."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -32,21 +32,21 @@ expect_option = click.option(
 
 
 def stated(typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
-    """Return the spec's expectations followed by those of `--expect`.
+    """Return the per-queue rules from the config file, followed by the `--expect` rules.
 
-    The spec is `named`, or else the default one.
+    The default config is used if `named` is None.
     """
     from sturdis.model.spec.load import load_rules
 
-    return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` warns of an error
+    return *(named or load_rules()[0]).expect, *typed  # `ignore.with_spec` reports errors
 
 
 def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
-    """Return the expectations of the default spec and of `--expect`, and warn of mistakes."""
+    """Load per-queue rules from the default config and `--expect`, warning about errors."""
     from sturdis.cli.shared.ignore import with_spec
     from sturdis.model.bullmq import expectations
 
-    with_spec(output, (), None)  # for its warning
+    with_spec(output, (), None)  # warns if the config is invalid
     statements = stated(typed, None)
     for warning in expectations.parse(statements).unknown_keys():
         output.warning(warning)
@@ -54,7 +54,7 @@ def checked(output: Output, typed: Sequence[str]) -> tuple[str, ...]:
 
 
 def warn_of_misspelled(output: Output, statements: Sequence[str], result: "Diagnoses") -> None:
-    """Warn of unknown keys, and of queues that a complete search has not found."""
+    """Warn about unknown rule keys and, if the scan was complete, unknown queues."""
     from sturdis.model.bullmq import expectations
 
     parsed = expectations.parse(statements)

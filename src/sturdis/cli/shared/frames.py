@@ -1,4 +1,4 @@
-"""Draws one frame of the live line with rich: a spinner, or a bar with its rate and time left."""
+"""Render the progress line with rich, as a spinner or a bar with rate and time left."""
 
 import io
 from typing import TYPE_CHECKING, TextIO
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 BAR_WIDTH = 20
 
 FEWEST_BAR_COLUMNS = 70
-"""A narrower terminal shows the figures without the bar."""
+"""Narrower terminals show the progress statistics without a bar."""
 
 
 class Frames:
@@ -41,7 +41,7 @@ class Frames:
         title = Text(visible(step.text).replace("\n", " "), no_wrap=True, overflow="ellipsis")
         figures = Text(_figures(step, self._measure(step)))
         has_bar = step.total > 0 and width >= FEWEST_BAR_COLUMNS
-        # The figures stay whole, and the title gives way.
+        # Truncate the title rather than the statistics.
         taken = 2 + (BAR_WIDTH + 1 if has_bar else 0) + (len(figures) + 1 if figures else 0)
         title.truncate(max(width - taken, 1), overflow="ellipsis")
         cells = [self._spinner.render(self._console.get_time()), title]
@@ -56,7 +56,7 @@ class Frames:
         return capture.get().partition("\n")[0]
 
     def _measure(self, step: "Step") -> Task:
-        """Record a step's progress. Another text, or a step backwards, starts a new measurement."""
+        """Record a step's progress, resetting the rate if its text changes or progress drops."""
         for task in self._progress.tasks:
             if task.description != step.text or task.completed > step.done:
                 self._progress.remove_task(task.id)
@@ -81,7 +81,7 @@ def _bar(step: "Step") -> ProgressBar:
 
 
 def _figures(step: "Step", task: Task) -> str:
-    """Return how much is done, the rate and the time left, as far as they are known."""
+    """Format the progress, rate and remaining time, omitting unknown values."""
     parts = []
     if step.total:
         parts.append(f"{min(100, 100 * step.done // step.total):.0f}%")

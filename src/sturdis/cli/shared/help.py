@@ -1,4 +1,4 @@
-"""The layout of every command's help, and `sturdis help`."""
+"""Help formatting for all commands, and the `sturdis help` command."""
 
 import inspect
 import re
@@ -20,14 +20,14 @@ TOPIC = "targets"
 
 
 class SharedOption(click.Option):
-    """An option that selects the server or logs in, and means the same in every command."""
+    """A connection or authentication option that is shared across commands."""
 
 
 class PrintedHelp(click.Command):
     """A command that prints its help through `Output`, with colored headings."""
 
     def get_help_option(self, ctx: click.Context) -> click.Option | None:
-        """Return click's option, with our text and our way to print."""
+        """Return click's help option with a custom description and callback."""
         option = super().get_help_option(ctx)
         if option:
             option.help, option.callback = "Show this help.", _print_help
@@ -46,7 +46,7 @@ def _print_help(ctx: click.Context, _option: click.Parameter, is_asked: bool) ->
 
 
 class FoldingCommand(PrintedHelp):
-    """A command whose help has a description, examples, options by importance, and its guide."""
+    """A command whose help includes examples, grouped options and a link to its guide."""
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
         """Add `--debug`, in the way that click adds `--help`."""
@@ -75,7 +75,7 @@ class FoldingCommand(PrintedHelp):
         write_examples(formatter, ctx.command_path, usage.examples)
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the usual options, those that change data, the rare ones and the shared ones."""
+        """Write the options in sections: common, data-changing, rarely used and connection."""
         usage = usage_of(ctx)
         options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
         by_name = {name: option for option in options for name in option.opts}
@@ -95,7 +95,7 @@ class FoldingCommand(PrintedHelp):
         write_options(formatter, ctx, "Connection options", shared)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Say where to read more."""
+        """Write links to further documentation."""
         write_heading(formatter, "Learn more")
         formatter.write(f"  Guide: docs/{usage_of(ctx).guide} in the Sturdis repository\n")
         if any(
@@ -105,12 +105,12 @@ class FoldingCommand(PrintedHelp):
 
 
 class FoldingGroup(FoldingCommand, click.Group):
-    """A command with subcommands. Its help lists those that change data separately."""
+    """A command group whose help lists data-changing subcommands separately."""
 
     command_class = FoldingCommand
 
     aliases: ClassVar[Mapping[str, str]] = {}
-    """Other names of subcommands."""
+    """Maps aliases to subcommand names."""
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return a subcommand by its name or alias."""
@@ -119,7 +119,7 @@ class FoldingGroup(FoldingCommand, click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the subcommand, under its own name. For a typo, suggest one.
+        """Resolve a subcommand or alias, suggesting the closest match for a typo.
 
         Raises:
             UsageError: `usage`.
@@ -155,7 +155,7 @@ def description(command: click.Command, usage: Usage) -> str:
 
 
 def with_aliases(name: str, aliases: Mapping[str, str]) -> str:
-    """Return a command's name as a list of commands shows it: `list, ls`."""
+    """Format a command name followed by its aliases, such as `list, ls`."""
     return ", ".join((name, *(alias for alias, meant in aliases.items() if meant == name)))
 
 
@@ -171,7 +171,7 @@ def write_heading(formatter: click.HelpFormatter, title: str) -> None:
 def write_examples(
     formatter: click.HelpFormatter, path: str, examples: Iterable[Sequence[str]]
 ) -> None:
-    """Write pairs of a purpose and arguments. They are not wrapped, so that they can be pasted."""
+    """Write (purpose, arguments) examples, unwrapped so that they can be pasted."""
     write_heading(formatter, "Examples")
     for purpose, arguments in examples:
         formatter.write(f"  # {purpose}\n  {_command(f'{path} {arguments}'.rstrip())}\n")
@@ -196,13 +196,13 @@ def write_options(
 
 
 def help_row(option: click.Parameter, ctx: click.Context) -> tuple[str, str] | None:
-    """Return an option's names and help, without click's `[0<=x<=65535]`; None if it is hidden."""
+    """Return an option's help record without click's range suffix, or None if hidden."""
     row = option.get_help_record(ctx)
     return row and (row[0], re.sub(r"  \[[\d.<=]*x[<>=][\d.<=]*\]$", "", row[1]))
 
 
 def help_text(root: click.Context, words: list[str]) -> str:
-    """Return the help of the command that `words` name, without running or parsing anything.
+    """Return the help for the command path in `words`, without parsing or running it.
 
     Raises:
         UsageError: `usage`, with a hint.

@@ -1,4 +1,4 @@
-"""The option `--ignore`, and the spec's key of that name."""
+"""The `--ignore` option and the matching `ignore` config key."""
 
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -36,7 +36,7 @@ ignore_option = click.option(
 
 
 def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tuple[str, ...]:
-    """Return the typed rules, and those of the named spec or else of the one in this folder."""
+    """Combine the command-line rules with the rules from the given or default config."""
     from sturdis.model.spec.load import load_rules
 
     spec, error = (named, None) if named else load_rules()
@@ -49,7 +49,7 @@ def with_spec(output: Output, typed: Sequence[str], named: "Spec | None") -> tup
 
 
 def warn_of_unused(output: Output, typed: Sequence[str], findings: Iterable[Subject]) -> None:
-    """Warn of each typed rule that matches none of the findings, as it may be misspelled."""
+    """Warn about `--ignore` rules that match no finding, since they may be misspelled."""
     if not typed:
         return
     from sturdis.model import ignore

@@ -34,7 +34,7 @@ LOCAL_OPTIONS = (
     "--target", "--into", "--server", "--password-file", "--tls-ca", "--tls-cert", "--tls-key",
     "--tls-server-name", "--tls-insecure", "--master-name",
 )  # fmt: skip
-"""Options that name a local file or a server. They are refused together with `--context`."""
+"""Options that specify a local file or a server and cannot be used with `--context`."""
 
 WITH_DATA_IN_OUTPUT = ("log",)
 """Commands that print job data. Their stdout is relayed without rewriting suggested commands."""
@@ -124,7 +124,7 @@ def _save_new_ids(output: Output, task: "Task") -> None:
 
 
 def with_local_paths(text: str) -> str:
-    """Replace the pod's paths of `new-ids` files in its output by those of the local copies."""
+    """Replace in-pod `new-ids` file paths with the paths of the local copies."""
     from sturdis.access.local.running import state_folder
     from sturdis.model.render.task_pod import NEW_IDS
 
@@ -135,7 +135,7 @@ def with_local_paths(text: str) -> str:
 
 
 def typed_words(ctx: click.Context) -> list[str]:
-    """Return the command line to run in the pod: the verb and the options that the user gave.
+    """Return the subcommand and user-supplied options to run in the pod.
 
     Raises:
         UsageError: An option cannot be used in a pod; or `usage.moment`: `--to` is invalid.
@@ -179,7 +179,7 @@ def _as_text(option: click.Option, flag: str, value: object) -> str:
 
 
 def _absolute(point: str) -> str:
-    """Return a time in UTC, since `10m ago` would move while the pod starts."""
+    """Convert a time to absolute UTC, since `10m ago` would drift while the pod starts."""
     from sturdis.data.archive.layout import shown_time
     from sturdis.data.restore import plan
 
@@ -188,7 +188,7 @@ def _absolute(point: str) -> str:
 
 
 def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
-    """Yield the arguments that `--context` implies in the pod: binary, target and store."""
+    """Yield the server binary, target and backup location arguments implied by `--context`."""
     from sturdis.model.render import task_pod
 
     if "server" in ctx.params:
@@ -203,7 +203,10 @@ def implied_words(ctx: click.Context, archived: "Archived") -> Iterator[str]:
 
 
 def posix_zone(name: str) -> str:
-    """Return a time zone as a POSIX rule, which needs no zone files; else our present offset."""
+    """Convert a time zone to a POSIX TZ string, which works without zoneinfo files.
+
+    Fall back to the current local UTC offset.
+    """
     with contextlib.suppress(OSError, ValueError):
         content = Path("/usr/share/zoneinfo", name.removeprefix(":")).read_bytes()
         if content.startswith(b"TZif") and (rule := content.rsplit(b"\n", 2)[-2]):
@@ -222,12 +225,12 @@ _ADVICE = re.compile(
 
 
 def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
-    """Return output of the pod, with its suggested commands as they are typed on this machine.
+    """Rewrite suggested commands in the pod's output so that they can be run locally.
 
     Args:
-        text: The output.
-        commands: Names the deployment.
-        implied: The store, the server and its program, which `--context` stands for.
+        text: The pod's output.
+        commands: Builds commands that select the deployment.
+        implied: The backup location, server and binary implied by `--context`.
     """
     values = "|".join(re.escape(item) for item in (*implied, "STORE", "TARGET"))
     option = "(?:--(?:into|target|server)[ =])?"
@@ -235,7 +238,7 @@ def localized(text: str, commands: Commands, implied: Sequence[str]) -> str:
 
     def rewrite(match: re.Match[str]) -> str:
         if re.search(r"--into (?:DIR|PLACE)|--server PATH", match[2]):
-            return match[0]  # advice for this machine
+            return match[0]  # already meant to be run locally
         rest = re.sub(rf" {option}redis://\S+", "", words.sub("", match[2]))
         return commands.sturdis(match[1]) + rest
 
@@ -253,11 +256,11 @@ class _Relay:
         self._has_terminal = all(map(is_terminal, (sys.stdin, sys.stdout, sys.stderr)))
         self._implied = (task.archived.store, task.archived.target, task_pod.SERVER)
         self._held: dict[int, bytes] = {}
-        """By channel, the start of a line that may have to be rewritten."""
+        """Incomplete lines buffered for rewriting, keyed by channel."""
         self.saw_unknown_option = False
 
     def run(self, words: Sequence[str]) -> int:
-        """Run `sturdis WORDS` there; it can ask questions if this process has a terminal."""
+        """Run Sturdis in the pod, interactively if this process has a terminal."""
         terminal = self._has_terminal
         with _raw_terminal() if terminal else _no_input() as stdin:
             status = self._task.run(words, stdin, self._received, terminal=terminal)
@@ -287,7 +290,7 @@ class _Relay:
 
 @contextlib.contextmanager
 def _raw_terminal() -> Iterator[int]:
-    """Yield standard input; echo, line editing and Ctrl-C are left to the pod's terminal."""
+    """Yield stdin in raw mode, so that the pod handles echo, line editing and Ctrl-C."""
     import termios
     import tty
 

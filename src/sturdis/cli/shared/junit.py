@@ -1,4 +1,4 @@
-"""A report as JUnit XML, which CI systems read."""
+"""Render reports as JUnit XML for CI systems."""
 
 import re
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The terminal's last line, which shows a spinner or a progress bar.
+"""Show a spinner or progress bar on the last line of the terminal.
 
 A thread redraws the line. All other output is written inside `paused`, so the two never collide.
 """
@@ -19,16 +19,16 @@ from sturdis.text.units import capitalized
 FRAME_SECONDS = 0.1
 
 QUIET_SECONDS = 0.2
-"""Work that ends sooner shows nothing, and does not pay for importing rich."""
+"""Delay before showing progress, so that quick operations avoid importing rich."""
 
 
 class Step(NamedTuple):
-    """What is being done, and how far it is."""
+    """The description and progress of the current operation."""
 
     text: str
     done: float = 0
     total: float = 0
-    """0 if unknown."""
+    """The total amount of work, or 0 if unknown."""
     unit: str = ""
     """What `done` counts: "bytes", or a plural such as "jobs". Without one, no rate is shown."""
 
@@ -37,7 +37,7 @@ class _Line:
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self.spinners: list[Step] = []
-        """The texts of the open `spinner` blocks. The last is shown while there is no step."""
+        """Stack of active `spinner` blocks. The innermost is shown when there is no step."""
         self.step: Step | None = None
         self.is_drawn = False
         self.has_thread = False
@@ -45,7 +45,7 @@ class _Line:
     def wake(self) -> None:
         if self.has_thread:
             return
-        # Without a thread there is no progress, but the work goes on.
+        # If the thread cannot be started, continue without showing progress.
         with contextlib.suppress(RuntimeError):
             system.start_without_signals(threading.Thread(target=self._animate, daemon=True))
             self.has_thread = True
@@ -90,7 +90,10 @@ def _write(text: str) -> None:
 
 
 def is_available() -> bool:
-    """Return whether stderr can show a live line. The debug log would be appended to it."""
+    """Return whether stderr can show a live progress line.
+
+    The line is disabled during debug logging, because log messages would run into it.
+    """
     is_dumb = os.environ.get("TERM") == "dumb"
     return terminal.is_terminal(sys.stderr) and not is_dumb and not debug_log.is_on()
 
@@ -131,7 +134,7 @@ def spinner(text: str) -> Iterator[None]:
 @contextlib.contextmanager
 def paused() -> Iterator[None]:
     """Clear the line, and keep it clear while the block prints or prompts."""
-    # Without a line there is nothing to protect, and a full pipe must not block other threads.
+    # Skip the lock if there is no progress line, so that a full pipe cannot block other threads.
     with _line.lock if is_available() else contextlib.nullcontext():
         clear()
         yield

@@ -36,14 +36,14 @@ else:  # ParamType is generic only from click 8.4.
 
 
 class Age(_FloatParamType):
-    """A duration with its unit, such as 90s, 1h30m or 2 days, in seconds."""
+    """Parses a duration with a unit, such as 90s, 1h30m or 2 days, into seconds."""
 
     name = "age"
 
     def convert(
         self, value: Any, parameter: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        """Return the seconds."""
+        """Convert a duration to seconds."""
         try:
             return value if isinstance(value, float) else units.parse_duration(str(value))
         except ValueError as error:
@@ -54,7 +54,7 @@ AGE = Age()
 
 
 def json_option(command: Command) -> Command:
-    """Add `--json` to a command; it switches the command's `Output`."""
+    """Add a `--json` option that switches the command's `Output` to JSON mode."""
 
     def switch(ctx: click.Context, _parameter: click.Parameter, value: bool) -> None:
         ctx.ensure_object(Output).json = value
@@ -70,7 +70,7 @@ def json_option(command: Command) -> Command:
 
 
 def _named_server() -> str | None:
-    """Return the server that the command line names, as its target or with `--into`."""
+    """Return the server address given as the target or with `--into`, if any."""
     typed = click.get_current_context().params
     target, place = typed.get("target"), typed.get("place")
     if isinstance(target, str):
@@ -83,16 +83,16 @@ def _store_of_up() -> str | None:
         return None
     from sturdis.access.local import archives
 
-    # Click handles the typed parameters first, so the server is known by now.
+    # Click processes explicit parameters first, so the server is already known.
     return archives.of_running_up(_named_server())
 
 
 store_argument = click.argument("store", metavar="[STORE]", default=_store_of_up)
-"""The STORE argument. It defaults to the archive of the running `up`."""
+"""The STORE argument, which defaults to the local server's backup location."""
 
 
 def key_option(command: Command) -> Command:
-    """Add `--key-file` and `--recipient` to a command: each store that it opens gets the keys."""
+    """Add `--key-file` and `--recipient`, which apply to every backup the command opens."""
 
     @functools.wraps(command)
     def with_keys(
@@ -157,7 +157,7 @@ def _choose_spec(ctx: click.Context, _parameter: click.Parameter, path: Path | N
 
 
 def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]:
-    """Add `--spec` and `--env` to a command; `default` names the spec used without `--spec`."""
+    """Add `--spec` and `--env` to a command, showing `default` in the help text."""
     spec = click.option(
         "--spec",
         "spec_file",
@@ -179,7 +179,7 @@ def spec_option(default: str = "./sturdis.yaml") -> Callable[[Command], Command]
 
 
 def named_spec(spec_file: Path | None, environment: str | None) -> "Spec | None":
-    """Return the spec that the options name; None: they name none."""
+    """Load the config selected by `--spec` or `--env`, or return None if neither is set."""
     if not spec_file and not environment:
         return None
     from sturdis.model.spec import load
@@ -206,17 +206,17 @@ def _free_name(wanted: str) -> str:
 
 
 class ContextName(_StringParamType):
-    """A context of the kubeconfig. An empty one is most often a variable that is not set."""
+    """A kubeconfig context name. Rejects empty values, which usually mean an unset variable."""
 
     name = "context"
 
     def convert(
         self, value: Any, _parameter: click.Parameter | None, _ctx: click.Context | None
     ) -> str:
-        """Return the name as it was typed.
+        """Validate the context name and return it unchanged.
 
         Raises:
-            UsageError: `usage`: it is empty.
+            UsageError: `usage`: the name is empty.
         """
         if not value:
             raise UsageError(
@@ -231,7 +231,7 @@ class ContextName(_StringParamType):
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
     ) -> "list[CompletionItem]":
-        """Return the contexts that begin as typed."""
+        """Return the contexts that start with `incomplete`."""
         from click.shell_completion import CompletionItem
 
         return [CompletionItem(name) for name in completion.contexts(ctx, param, incomplete)]
@@ -251,7 +251,7 @@ def _announce_unused_url(output: Output, request: "TargetRequest | ClusterReques
 
 @dataclass(frozen=True)
 class ReachOptions:
-    """The options that say how to reach a target, as they were typed."""
+    """Command-line options for authentication, TLS and Sentinel."""
 
     password_file: str | None
     tls: Tls
@@ -260,12 +260,12 @@ class ReachOptions:
     def server(
         self, output: Output, address: str | None, *verb: str, typed: Commands = PLAIN
     ) -> "TargetRequest":
-        """Return the request for a server at an address, and warn if its password is exposed.
+        """Build the request for a server address, warning if its password is exposed.
 
         Args:
-            output: Where warnings go.
-            address: The address from the command line; None if there is none.
-            verb: The verb, with its arguments, to suggest it again with an address.
+            output: Receives warnings.
+            address: The address from the command line, if any.
+            verb: The subcommand and its arguments, for use in suggested commands.
             typed: The result of `typed_spec`.
 
         Raises:
@@ -311,14 +311,14 @@ class ReachOptions:
         *verb: str,
         typed: Commands,
     ) -> "TargetRequest | ClusterRequest":
-        """Return the server, or the deployment in a cluster, that a verb is asked to work on.
+        """Build the request for either a server address or a Kubernetes deployment.
 
         Args:
-            output: Where warnings go.
-            address: The address from the command line; None if there is none.
-            where: The cluster, if one is named.
-            verb: As for `server`.
-            typed: As for `server`.
+            output: Receives warnings.
+            address: The address from the command line, if any.
+            where: The Kubernetes context and namespace options.
+            verb: The subcommand and its arguments, for use in suggested commands.
+            typed: The result of `typed_spec`.
 
         Raises:
             UsageError: `usage.address`; `usage`: options that do not go together.
@@ -333,7 +333,7 @@ class ReachOptions:
     def deployment(
         self, output: Output, where: "ClusterOptions", *, typed: Commands
     ) -> "ClusterRequest":
-        """Return the deployment in a cluster that a verb is asked to work on.
+        """Build the request for a Kubernetes deployment.
 
         Raises:
             UsageError: `usage`: options that do not go together.
@@ -369,16 +369,16 @@ class ReachOptions:
 
 @dataclass(frozen=True)
 class ClusterOptions:
-    """The options that name a cluster, and a namespace in it, as they were typed."""
+    """Command-line options that select a Kubernetes context and namespace."""
 
     context: str | None
     namespace: str | None
 
     def names_a_cluster(self, target: str | None) -> bool:
-        """Return whether a cluster is meant, and not an address.
+        """Return whether the options select a Kubernetes cluster rather than an address.
 
         Raises:
-            UsageError: `usage`: both are named, or a namespace alone.
+            UsageError: `usage`: both were given, or a namespace was given without a context.
         """
         if self.context is not None and target is not None:
             raise UsageError(
@@ -431,7 +431,7 @@ current_context_option = click.option(
     metavar="CONTEXT",
     help="kubectl context to use (default: the current context).",
 )
-"""`--context` for the verbs that work only in Kubernetes."""
+"""The `--context` option for Kubernetes-only subcommands."""
 
 REACH_OPTIONS = tuple(
     click.option(name, cls=SharedOption, metavar=metavar, is_flag=metavar is None, help=text)

@@ -1,4 +1,4 @@
-"""Prints a command's output: text for people, JSON for programs. Also asks for confirmation."""
+"""Print command output as text or JSON, and prompt for confirmation."""
 
 import contextlib
 import os
@@ -22,16 +22,16 @@ class CancelledError(UsageError):
 
 
 class Output:
-    """What a command prints to. `--json` switches it before the command runs."""
+    """Writes a command's output as text, or as JSON if `--json` is set."""
 
     def __init__(self) -> None:
         self.json = False
 
     def error(self, error: SturdisError, more: Mapping[str, object] | None = None) -> None:
-        """Print what happened, why, and what to type: to stderr, or as JSON to stdout.
+        """Print an error with its cause and fix to stderr, or as JSON to stdout.
 
-        `more` are further fields of the JSON. If nothing can be printed, the exit status is all
-        there is.
+        `more` adds extra JSON fields. Write errors are ignored, since the exit code still signals
+        the failure.
         """
         what, why = without_passwords(error.what), without_passwords(error.why)
         do = without_passwords(error.do, keep_users=True)
@@ -47,38 +47,41 @@ class Output:
             self.text(text, err=True)
 
     def warning(self, text: str, *, why: str = "", do: str = "") -> None:
-        """Print a warning to stderr, also with `--json`."""
+        """Print a warning to stderr, even in JSON mode."""
         self.aside(screen.problem("warning", "", text, why=why, fix=do, stream=sys.stderr))
 
     def aside(self, text: str) -> None:
-        """Print a side message to stderr, ignoring write errors."""
+        """Print an informational message to stderr, ignoring write errors."""
         with contextlib.suppress(OutputError):
             self.text(text, err=True)
 
     def answer(self, value: object, text: str) -> None:
-        """Print `value` with `--json`, else `text`."""
+        """Print `value` in JSON mode, or `text` otherwise."""
         self.value(value) if self.json else self.text(text)
 
     def event(self, value: object, text: str, *, err: bool = False) -> None:
-        """Print `value` with `--json`, to stderr if `err`; else `text` as a side message."""
+        """Print an event as JSON or as an informational message.
+
+        JSON goes to stdout unless `err` is set.
+        """
         self.value(value, err=err) if self.json else self.aside(text)
 
     def value(self, value: object, *, err: bool = False) -> None:
-        """Print one value as one line of JSON."""
+        """Print a value as a single line of JSON."""
         import json
 
         line = json.dumps(value, ensure_ascii=False)
-        # JSON has escapes of its own, also for the lone surrogates of bytes that are not UTF-8.
+        # Use JSON's own escapes for control characters and lone surrogates from invalid UTF-8.
         if visible(line) != line or re.search("[\ud800-\udfff]", line):
             line = json.dumps(value)
         self.text(line, err=err)
 
     def text(self, text: str | bytes, *, err: bool = False) -> None:
-        """Print text for people, or bytes as they are.
+        """Print text, or write raw bytes unchanged.
 
-        Text is escaped: nothing from a server, a file or a cluster can control the terminal.
+        Text is escaped so that data from a server, file or cluster cannot control the terminal.
 
-        A closed pipe, as in `sturdis … | head`, is no error: nobody wants the rest.
+        A closed pipe, as in `sturdis … | head`, is silently ignored.
 
         Raises:
             OutputError: `output.lost`.
@@ -107,20 +110,20 @@ def lost(stream: TextIO, error: OSError) -> OutputError:
 
 
 def _print_no_more(stream: TextIO) -> None:
-    """Discard what is buffered, and all that follows: flushing it at exit would fail again."""
+    """Discard buffered and future output, so that the flush at exit does not fail again."""
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
 
 
 def labelled(label: str, text: str, indent: str = "") -> str:
-    """Put `label` before `text`, and indent its later lines. Kept for the released API."""
+    """Prefix `text` with `label` and indent continuation lines. Kept for compatibility."""
     head = f"{indent}{label:<5}"
     return head + text.replace("\n", "\n" + " " * len(head))
 
 
 def can_ask() -> bool:
-    """Return whether there is a terminal to ask on."""
+    """Return whether stdin is a terminal, so that the user can be prompted."""
     return terminal.is_terminal(sys.stdin)
 
 
@@ -128,11 +131,11 @@ def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[s
     """Ask for confirmation unless `yes` is set, and raise if it is not given.
 
     Args:
-        question: Asked if there is a terminal.
-        yes: Whether the user agreed beforehand.
-        refused: What did not happen, for the error.
-        do: What to type instead.
-        problems: Reasons not to agree.
+        question: The prompt to show on a terminal.
+        yes: Whether to skip the prompt.
+        refused: The error message to use if confirmation is not given.
+        do: The suggested fix for that error.
+        problems: Known problems to include in the error.
 
     Raises:
         UsageError: `usage.not_agreed`.
@@ -150,7 +153,7 @@ def ask(question: str, *, yes: bool, refused: str, do: str, problems: Sequence[s
 
 
 def prompt(question: str, **options: Any) -> Any:
-    """Ask for a value on stderr; `options` are those of `click.prompt`."""
+    """Prompt for a value on stderr, passing `options` to `click.prompt`."""
     with live.paused():
         return click.prompt(question, err=True, **options)
 

@@ -1,4 +1,4 @@
-"""What the screens of `apply`, `grow` and `render` have in common."""
+"""Output helpers shared by `apply`, `grow` and `render`."""
 
 from typing import TYPE_CHECKING
 
@@ -11,23 +11,22 @@ if TYPE_CHECKING:
 
 
 def message(label: str, text: str, stream: object = None) -> str:
-    """Return a plan's warning or problem: its first line says what is wrong, the rest the fix."""
+    """Format a plan's warning or problem, treating lines after the first as the fix."""
     what, _, fix = text.partition("\n")
     return screen.problem(label, "", what, fix=fix, stream=stream)
 
 
 def warn(output: Output, text: str) -> None:
-    """Print a plan's warning, which has the form that `message` describes."""
+    """Print a plan's warning, treating lines after the first as the fix."""
     what, _, fix = text.partition("\n")
     output.warning(what, do=fix)
 
 
 def title(namespace: str, commands: "Commands") -> str:
-    """Return the headline of a plan, which says where it would be carried out."""
+    """Format a plan's headline with its target namespace and context."""
     context = f" (context {commands.context})" if commands.context else ""
     return screen.headline(f"Plan for namespace {namespace}{context}")
 
 
 def step_done(step: "Step") -> str:
-    """Return the line for a step that has been carried out."""
     return f"Done: {step.action.value} {step.ref}"

@@ -1,4 +1,4 @@
-"""Shows the progress of long work on stderr.
+"""Show the progress of long-running operations on stderr.
 
 A terminal gets a spinner, or a bar with the rate and the time left. A log gets plain lines.
 """
@@ -22,14 +22,14 @@ if TYPE_CHECKING:
 __all__ = ["Show", "StageLine", "WaitingLine", "clear", "show", "show_copying", "spinner", "task"]
 
 LOG_SECONDS = 10.0
-"""Time between two lines of a `task` where stderr is not a terminal."""
+"""Interval between progress lines when stderr is not a terminal."""
 
 
 class Show(Protocol):
-    """A function like `show`."""
+    """A progress callback with the same signature as `show`."""
 
     def __call__(self, text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
-        """Show how far the work is."""
+        """Report the current progress."""
 
 
 def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
@@ -46,7 +46,7 @@ def show(text: str, done: float = 0, total: float = 0, unit: str = "") -> None:
 
 @contextlib.contextmanager
 def task(output: Output, text: str) -> Iterator[Show]:
-    """Show a spinner during the block, and yield a function like `show`.
+    """Show a spinner during the block and yield a progress callback.
 
     Without a terminal, that function prints a line every `LOG_SECONDS`.
     """
@@ -75,13 +75,13 @@ def _amounts(done: float, total: float, unit: str) -> str:
 class StageLine:
     """Shows the current stage of a long operation.
 
-    Without a terminal, a line is printed whenever more than the stage's numbers change.
+    Without a terminal, a line is printed whenever the stage text changes, ignoring digits.
     """
 
     output: Output
     stage: str = ""
     line: object = None
-    """Unused. The constructor keeps the arguments that were released."""
+    """Unused. Kept for backward compatibility of the constructor."""
 
     def show(self, stage: str) -> None:
         """Show the current stage."""
@@ -105,7 +105,7 @@ class WaitingLine:
     warned: set[str] = field(default_factory=set)
     stage: str = ""
     line: object = None
-    """Unused. The constructor keeps the arguments that were released."""
+    """Unused. Kept for backward compatibility of the constructor."""
 
     def show(self, now: "Progress") -> None:
         """Show the current stage, and each new problem."""
@@ -127,7 +127,7 @@ class WaitingLine:
 
 def show_copying(step: "CopyProgress") -> None:
     """Show the progress of a copy, a repair or a restore."""
-    # Nobody reports the end of such a step, and a full bar must not stay during what follows.
+    # These steps do not report completion, so clear the bar once it is full.
     if 0 < step.total <= step.done:
         clear()
     else:

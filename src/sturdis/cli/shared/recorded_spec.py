@@ -1,4 +1,4 @@
-"""The spec of a command that works on a cluster, if only the rendered manifests say where it is."""
+"""Find a Kubernetes command's config file from the path recorded in rendered manifests."""
 
 from pathlib import Path
 
@@ -9,20 +9,20 @@ from sturdis.errors import UsageError
 from sturdis.model.commands import shell_command
 
 DEPLOYING_COMMANDS = ("apply", "grow")
-"""Commands that change a deployment to match the spec, and so never choose a spec themselves.
+"""Commands that modify a deployment, and so must never guess the config file.
 
 They work on a cluster even without --context.
 """
 
 
 def for_command(ctx: click.Context) -> Path | None:
-    """Return the spec file for a command without --spec; None leaves the choice to `load_spec`.
+    """Return the config file to use without --spec, or None to let `load_spec` decide.
 
     Raises:
         UsageError: `usage`: the user has to choose the file.
     """
     deploys = ctx.info_name in DEPLOYING_COMMANDS
-    # Click handles typed options first, so a typed --context is known by now.
+    # Click processes explicit options first, so --context is already known.
     if not deploys and not isinstance(ctx.params.get("context"), str):
         return None
     from sturdis.model.spec import load

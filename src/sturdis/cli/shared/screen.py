@@ -1,7 +1,7 @@
 """The building blocks of every command's output.
 
-Each function returns text for `Output` to print. A screen starts with a `headline` that gives
-the answer, and joins its other parts with `sections`. Lines are wrapped only on a terminal.
+Each function returns text for `Output` to print. Output starts with a `headline` that states the
+result, and its parts are joined with `sections`. Lines are wrapped only on a terminal.
 """
 
 import shutil
@@ -39,17 +39,17 @@ def lines(*parts: str) -> str:
 
 
 def headline(text: str, color: str = "bold") -> str:
-    """Return the first line of a screen, or a section's title: green, yellow, red or just bold."""
+    """Format a headline or section title in bold or in the given color."""
     return "\n".join(paint(line, color) for line in _wrap(text))
 
 
 def paragraph(text: str, indent: str = "") -> str:
-    """Return running text. Its own line breaks are kept."""
+    """Wrap and indent a paragraph, preserving existing line breaks."""
     return "\n".join(_wrap(text, indent, indent))
 
 
 def bullets(items: Iterable[str], indent: str = INDENT) -> str:
-    """Return a list, with a dash before each item."""
+    """Format items as a bulleted list."""
     return "\n".join(line for item in items for line in _wrap(item, f"{indent}- ", f"{indent}  "))
 
 
@@ -65,18 +65,18 @@ def fields(pairs: Iterable[tuple[str, str]], indent: str = "") -> str:
 
 
 def command(text: str, indent: str = "") -> str:
-    """Return a command to copy. It stands alone on its line, and is never wrapped."""
+    """Format a command on its own line, unwrapped so that it can be copied."""
     start = indent + COMMAND_INDENT
     return "\n".join(start + paint(line, "command") for line in text.split("\n"))
 
 
 def suggestion(purpose: str, *commands: str, indent: str = "") -> str:
-    """Return a sentence that says what commands are for, such as "Retry them:", and those."""
+    """Format a lead-in such as "Retry them:", followed by the suggested commands."""
     return lines(paragraph(purpose, indent), *(command(text, indent) for text in commands))
 
 
 def advice(text: str, label: str = "", indent: str = "", stream: object = None) -> str:
-    """Return the `do` text of an error or a finding, with each command on its own line."""
+    """Format the suggested fix for an error or finding, with each command on its own line."""
     rows = []
     for line, is_command in advice_lines(text, label):
         if is_command:
@@ -89,7 +89,7 @@ def advice(text: str, label: str = "", indent: str = "", stream: object = None) 
 def problem(
     label: str, code: str, what: str, *, why: str = "", fix: str = "", stream: object = None
 ) -> str:
-    """Return a problem with its reason and its fix.
+    """Format a problem with its reason and fix.
 
     Args:
         label: Its severity, such as "error" or "warning".
@@ -103,7 +103,7 @@ def problem(
     head = paint(tag, _LABEL_COLORS.get(label, "yellow"))
     rows = _wrap(what, f"{head} ", INDENT, stream)
     if why:
-        # Several lines are a list or a quoted log, which gets no punctuation.
+        # Multi-line text is a list or a log excerpt, so do not add a period.
         reason = why if "\n" in why else with_period(why)
         rows += _wrap(reason, f"{INDENT}Reason: ", 2 * INDENT, stream)
     if fix:
@@ -121,7 +121,7 @@ def finding(
     fix: str = "",
     indent: str = "",
 ) -> str:
-    """Return a finding of `doctor`, or the result of a check of `verify`.
+    """Format a `doctor` finding or the result of a `verify` check.
 
     Args:
         label: Its severity or verdict, such as "critical" or "warn".
@@ -149,7 +149,7 @@ def finding(
 
 
 def item(text: str) -> str:
-    """Return one item of a list. Like advice, it may have several lines, commands and a sublist."""
+    """Format a list item, which may contain multiple lines, commands and a nested list."""
     inner = 2 * INDENT
     rows: list[str] = []
     for line, is_command in advice_lines(text):
@@ -169,7 +169,7 @@ def table(
     right: Collection[str] = (),
     indent: str = "",
 ) -> str:
-    """Return a table, or nothing if there are no rows.
+    """Format a table, or return an empty string if there are no rows.
 
     No cell is ever cut. On a narrow terminal, the left-aligned columns wrap.
 
@@ -203,7 +203,7 @@ def _one_line(cell: str) -> str:
 
 
 def _wrap(text: str, first: str = "", later: str = "", stream: object = None) -> list[str]:
-    """Return the lines of `text`: `first` begins the first one, and `later` all others."""
+    """Wrap `text` into lines, with separate prefixes for the first and subsequent lines."""
     stream = stream or sys.stdout
     rows: list[str] = []
     for line in text.split("\n"):

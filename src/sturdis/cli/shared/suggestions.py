@@ -1,4 +1,4 @@
-"""Errors for mistyped command lines, which suggest what was probably meant and run nothing."""
+"""Build usage errors with "did you mean" suggestions for mistyped command lines."""
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -72,7 +72,7 @@ HINTS: Mapping[tuple[str, ...], str] = {
 """Maps command names from other tools to the equivalent Sturdis commands."""
 
 QUEUE_TASKS = ("board", "clean", "export", "find", "pause", "promote", "remove", "resume", "retry")
-"""Subcommands of `queues` that people type without it."""
+"""Subcommands that users often run without the `queues` prefix."""
 
 _NEVER_SUGGESTED = ("--yes", "--no-export", "--adopt", "--tls-insecure")
 """Options that skip a safeguard."""
@@ -81,7 +81,7 @@ _ADDRESS_OPTIONS = {
     "--host": "host", "--hostname": "host", "-H": "host", "--port": "port", "-p": "port",
     "--db": "db", "--database": "db", "--user": "user", "--username": "user",
 }  # fmt: skip
-"""Options with which other tools take a part of the address."""
+"""Maps other tools' connection options to the address component they set."""
 
 _URL_OPTIONS = ("--url", "--uri", "-u", "--redis", "--redis-url")
 _TLS_OPTIONS = ("--tls", "--ssl")
@@ -89,7 +89,7 @@ _PASSWORD_OPTIONS = ("--password", "--pass", "--auth", "-a")
 
 
 def unknown_command(word: str, known: list[str]) -> UsageError | None:
-    """Return an error that names the command that `word` probably means; None without a guess."""
+    """Return an error suggesting the intended command, or None if there is no close match."""
     hint = next((hint for words, hint in HINTS.items() if word in words), "")
     hint = hint.replace("  sturdis ", f"  {sturdis()} ")
     if not hint and word in QUEUE_TASKS:
@@ -102,7 +102,7 @@ def unknown_command(word: str, known: list[str]) -> UsageError | None:
 
 
 def no_such_command(path: str, word: str, known: Iterable[str], hint: str = "") -> UsageError:
-    """Return the error that `word` is not one of the commands that can follow `path`."""
+    """Return an error reporting that `word` is not a subcommand of `path`."""
     return UsageError(
         "usage",
         f"unknown command {without_passwords(word, typed=[word])!r}",
@@ -117,7 +117,7 @@ def did_you_mean(path: str, command: str) -> str:
 
 
 def usage_error(error: click.UsageError, arguments: Sequence[str]) -> UsageError:
-    """Return one of click's errors in our form."""
+    """Convert a click usage error to a Sturdis `UsageError`."""
     ctx = error.ctx
     path = ctx.command_path if ctx else sturdis()
     do = f"to see the options and examples, run:\n  {path} --help"
@@ -147,7 +147,7 @@ def _option_names(ctx: click.Context) -> Iterable[str]:
 def _connection_option(
     name: str, ctx: click.Context, arguments: Sequence[str]
 ) -> UsageError | None:
-    """Return an error with the equivalent URL, if `name` is how other tools take a server."""
+    """Return an error with the equivalent usage if `name` is another tool's connection option."""
     from sturdis.model.address import PASSWORD_VARIABLE
 
     own_options = set(_option_names(ctx))
@@ -166,7 +166,7 @@ def _connection_option(
     ):
         return None
     url, other_words = _equivalent_url(arguments)
-    # Other words may be secrets, or make the command change data, so they are not repeated.
+    # Do not echo other arguments, which may be secrets or make the command change data.
     is_whole = len(other_words) <= len(_command_names(ctx)) and not usage_of(ctx).changes_data
     has_arguments = any(
         isinstance(parameter, click.Argument) and parameter.required
@@ -185,7 +185,7 @@ def _command_names(ctx: click.Context) -> list[str]:
 
 
 def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
-    """Return the URL that the connection options of other tools describe, and all other words."""
+    """Convert other tools' connection options to a URL, also returning the remaining args."""
     parts = {"host": "localhost", "port": "6379", "db": "", "user": ""}
     scheme, other_words = "redis", []
     words = iter(arguments)
@@ -209,7 +209,7 @@ def _equivalent_url(arguments: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def _checked(part: str, value: str) -> str:
-    """Return a part of an address as a URL has it, or a placeholder if it is not well-formed."""
+    """Format an address component for a URL, or return a placeholder if it is malformed."""
     if part == "host" and re.fullmatch(r"[0-9a-fA-F]*(?::[0-9a-fA-F]*){2,}", value):
         return f"[{value}]"
     pattern = r"[0-9]{1,5}" if part in {"port", "db"} else r"\w[\w.-]*"

@@ -8,7 +8,7 @@ from rich.cells import cell_len
 from sturdis.cli.shared import terminal
 
 NARROWEST_COLUMN = 12
-"""A column is not wrapped to fewer characters. The terminal then wraps the lines instead."""
+"""Minimum width of a wrapped column. If the table still does not fit, lines overflow."""
 
 
 def render(

@@ -1,4 +1,4 @@
-"""How every verb takes its target, as an argument or as `--target`, and says which it reached."""
+"""Parse the target server from a positional argument or the `--target` option."""
 
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
@@ -44,7 +44,7 @@ class Positions(NamedTuple):
 
 
 class TargetCommand(FoldingCommand):
-    """A command with the option `--target`, whose value may also be typed as an argument.
+    """A command that accepts its target as either `--target` or a positional argument.
 
     If the command has other arguments, the target is the one with a Redis scheme before `--`. No
     scheme is needed if the position is unambiguous: the command has no other arguments, or requires
@@ -95,7 +95,7 @@ class TargetCommand(FoldingCommand):
         return rest
 
     def split(self, ctx: click.Context, words: Sequence[str]) -> Positions:
-        """Return where options and arguments stand; the values of options are neither."""
+        """Return the indexes of options and positional arguments, skipping option values."""
         options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         with_value = {name for param in options if not param.is_flag for name in param.opts}
         positions, is_value = Positions([], [], []), False
@@ -128,12 +128,12 @@ def shared_options() -> list[click.Parameter]:
 
 
 def is_option(word: str) -> bool:
-    """Return whether a word is an option; `-` alone is standard input."""
+    """Return whether an argument is an option. A lone `-` means standard input."""
     return word.startswith("-") and word != "-"
 
 
 def several_targets(ctx: click.Context) -> UsageError:
-    """Return the error that a command line names more than one server."""
+    """Return the error for a command line that specifies more than one server."""
     return UsageError(
         "usage",
         "more than one address was given",
@@ -144,7 +144,9 @@ def several_targets(ctx: click.Context) -> UsageError:
 
 
 def refuse_addresses(words: Iterable[str]) -> None:
-    """Refuse an address in the place of a name, which would send a command to the default server.
+    """Reject an address passed where a name is expected.
+
+    Otherwise the command would be sent to the default server.
 
     Raises:
         UsageError: `usage.address`. The message omits the word, which may contain a password.

@@ -1,4 +1,4 @@
-"""What a terminal can show: its width, and colors that users' text cannot forge."""
+"""Terminal width detection and color styling that untrusted text cannot spoof."""
 
 import os
 import re
@@ -29,7 +29,7 @@ _RESET = "0"
 
 
 def is_terminal(stream: object) -> bool:
-    """Return whether `stream` is a terminal. It may be None, as a closed standard stream is."""
+    """Return whether `stream` is a terminal. Accepts None for a closed standard stream."""
     return bool(getattr(stream, "isatty", lambda: False)())
 
 
@@ -40,7 +40,7 @@ def has_color(stream: object) -> bool:
 
 
 def columns(stream: object) -> int:
-    """Return how wide running text on `stream` may be."""
+    """Return the width at which to wrap text written to `stream`."""
     if not is_terminal(stream):
         return USUAL
     return min(max(shutil.get_terminal_size().columns, NARROWEST), WIDEST)
@@ -59,12 +59,12 @@ def paint(text: str, style: str, stream: object = None) -> str:
 
 
 def unpainted(text: str) -> str:
-    """Return `text` without the marks of `paint`."""
+    """Remove the style markers added by `paint`."""
     return _MARK.sub("", text)
 
 
 def spans(text: str) -> Iterator[tuple[str, str]]:
-    """Yield the parts of painted text, each with the name of its style or an empty string."""
+    """Split styled text into (text, style name) pairs. Unstyled text has an empty name."""
     style_names = {codes: name for name, codes in STYLES.items()}
     first, *rest = _MARK.split(text)
     yield first, ""

@@ -13,14 +13,14 @@ from sturdis.model.target import ClusterRequest, RunningUp, TargetRequest
 
 
 def announce(output: Output, request: TargetRequest | ClusterRequest) -> None:
-    """Print to stderr why REDIS_URL is not used; a warning, unless the user typed the target."""
+    """Explain why REDIS_URL is ignored, as a note for an explicit target or else a warning."""
     is_typed = isinstance(request, ClusterRequest) or request.address is not None
     if text := explain(request, os.environ, () if is_typed else running.find()):
         output.aside(f"Note: {text}") if is_typed else output.warning(text)
 
 
 def warn_of_inherited(output: Output) -> None:
-    """Warn if the command of `up` inherits variables that may lead it to another server."""
+    """Warn if the command run by `sturdis up` inherits variables for another server."""
     variables = (targets.HOST_VARIABLE, targets.PORT_VARIABLE)
     if names := [name for name in variables if os.environ.get(name)]:
         output.warning(
@@ -32,7 +32,10 @@ def warn_of_inherited(output: Output) -> None:
 def explain(
     request: TargetRequest | ClusterRequest, environ: Mapping[str, str], found: Sequence[RunningUp]
 ) -> str:
-    """Return why the application's variable is not used; empty: it is, or names the same server."""
+    """Explain why the application's Redis environment variable is ignored.
+
+    Return an empty string if it is unset, is used, or refers to the same server.
+    """
     variable = next((name for name in targets.APPLICATION_VARIABLES if environ.get(name)), None)
     if variable is None:
         return ""
@@ -59,7 +62,7 @@ def explain(
 
 
 def _named(environ: Mapping[str, str]) -> Address | None:
-    """Return the server in the application's variables; None: they hold no address."""
+    """Return the server address from the application's environment variables, or None."""
     variables = {name: value for name, value in environ.items() if name != TARGET_VARIABLE}
     request = TargetRequest(fallbacks=targets.APPLICATION_VARIABLES)
     try:
@@ -76,7 +79,7 @@ def _is_same(named: Address, chosen: targets.ResolvedTarget) -> bool:
         return named.path == used.path
     if named.reaches(used.host, used.port):
         return True
-    # The variables that `up` gives its command still name the first master after a failover.
+    # After a failover, the variables set by `sturdis up` still point to the original master.
     up_server = chosen.running.at if chosen.running else None
     return up_server is not None and (
         up_server.answers_at(named) or str(named.without_login()) == up_server.first_url

@@ -1,4 +1,4 @@
-"""The secret URLs of `--notify` and `--heartbeat`, from an option, a file or a variable."""
+"""Read `--notify` and `--heartbeat` URLs from an option, a file or the environment."""
 
 import os
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from sturdis.errors import UsageError
 
 
 def heartbeat_url(typed: str | None, variable: str) -> str | None:
-    """Return the one URL of a heartbeat, or None; errors as for `urls`."""
+    """Return the heartbeat URL, or None if unset. Raises the same errors as `urls`."""
     given = urls([typed] if typed is not None else [], variable)
     if given[1:]:
         raise click.BadParameter("only one URL is allowed.", param_hint="'--heartbeat'")
@@ -18,7 +18,9 @@ def heartbeat_url(typed: str | None, variable: str) -> str | None:
 
 
 def urls(typed: Sequence[str], variable: str) -> list[str]:
-    """Return the URLs that were typed, else those of a variable; `@FILE` has one in each line.
+    """Return the URLs from the command line, falling back to an environment variable.
+
+    A value of the form `@FILE` is read as a file with one URL per line.
 
     Raises:
         UsageError: `usage`: a file cannot be read, or a value or file is empty.

@@ -8,7 +8,7 @@ import click
 
 
 class Usage(NamedTuple):
-    """An entry of `usage.toml`, which explains the fields."""
+    """Help metadata for one command. The fields are documented in `usage.toml`."""
 
     guide: str = ""
     examples: Sequence[Sequence[str]] = ()
@@ -19,7 +19,7 @@ class Usage(NamedTuple):
 
 @functools.cache
 def usages() -> Mapping[str, Usage]:
-    """Return the entries, by the command's words after `sturdis`."""
+    """Load the usage entries, keyed by command path without the `sturdis` prefix."""
     import tomllib
     from importlib import resources
 
@@ -28,6 +28,6 @@ def usages() -> Mapping[str, Usage]:
 
 
 def usage_of(ctx: click.Context) -> Usage:
-    """Return the entry of a context's command."""
+    """Return the usage entry for the current command."""
     root = ctx.find_root().command_path
     return usages().get(ctx.command_path.removeprefix(root).strip(), Usage())

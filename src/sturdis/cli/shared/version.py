@@ -1,4 +1,4 @@
-"""What `sturdis --version` prints."""
+"""Build the version string for `sturdis --version`."""
 
 from sturdis import __version__
 from sturdis.access import installation

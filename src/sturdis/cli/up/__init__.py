@@ -1,4 +1,4 @@
-"""`sturdis up`: `main.py` defines the command."""
+"""The `sturdis up` command, defined in `main.py`."""
 
 from sturdis import former
 

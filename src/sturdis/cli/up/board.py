@@ -1,4 +1,4 @@
-"""`sturdis up --board`: bull-board beside the server."""
+"""`sturdis up --board`: run bull-board alongside the local server."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

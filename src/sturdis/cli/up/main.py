@@ -165,7 +165,7 @@ def command(
 
 
 def _page_port(watch_port: int | None, *, watch: bool, ephemeral: bool) -> int | None:
-    """Return the port of the status page of `watch`; None if `watch` is not run."""
+    """Return the port for the `watch` dashboard, or None if `watch` is disabled."""
     if watch_port is not None or not watch:
         return watch_port
     from sturdis.model.render.watch import PORT
@@ -224,7 +224,7 @@ def _typed_options() -> Iterator[str]:
 
 
 def _detached(output: Output, page: int | None) -> int:
-    """Start `up` in the background, and print its banner or the reason why it failed."""
+    """Start the server in the background and print its banner or startup error."""
     from sturdis.cli.up import notices as up_notices
     from sturdis.deploy.up import background
 
@@ -243,7 +243,7 @@ def _detached(output: Output, page: int | None) -> int:
 
 
 def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
-    """Refuse a command or standard input together with -d.
+    """Reject a command or standard input when combined with -d.
 
     Raises:
         UsageError: `usage`.
@@ -260,7 +260,7 @@ def _refuse_input(command_line: tuple[str, ...], *files: Path | None) -> None:
 
 
 def _refuse_key_without_archive(archive: str | None) -> None:
-    """Refuse --key-file without --archive: it does not encrypt the data folder.
+    """Reject --key-file without --archive, since the key only encrypts the backup.
 
     Raises:
         UsageError: `usage`.
@@ -273,7 +273,7 @@ def _refuse_key_without_archive(archive: str | None) -> None:
 
 
 def _refuse_board(board: bool) -> None:
-    """Refuse --board together with -d: nobody would see its URL.
+    """Reject --board with -d, since the bull-board URL would not be shown.
 
     Raises:
         UsageError: `usage`.
@@ -290,7 +290,7 @@ def _refuse_board(board: bool) -> None:
 
 
 def _restore_if_empty(output: Output, request: "UpRequest") -> None:
-    """Restore the data from the archive, if there is one and the folder is empty."""
+    """Restore from the backup if one is configured and the data directory is empty."""
     if request.archive is None:
         return
     from sturdis.data.archive.layout import shown_time
@@ -317,7 +317,7 @@ def _restore_if_empty(output: Output, request: "UpRequest") -> None:
 def _refuse_contradictions(
     texts: Mapping[str, str | None], *, ephemeral: bool, adopt: bool
 ) -> None:
-    """Refuse options without a value, and those that do not go together.
+    """Reject empty option values and incompatible options.
 
     Raises:
         UsageError: `usage`.

@@ -1,4 +1,4 @@
-"""What `sturdis up` prints about its server: a banner and lines of text, or JSON."""
+"""Print the startup banner and server events for `sturdis up`, as text or JSON."""
 
 import re
 import sys
@@ -19,7 +19,7 @@ from sturdis.text.invocation import sturdis
 
 Notify = Callable[[Notice], None]
 NotifyBoth = Callable[[Notice | ArchiveNotice], None]
-"""Takes the notices of the server, and of its archiver."""
+"""A callback for notices from both the server and the backup process."""
 
 SIGKILL = 9
 
@@ -31,7 +31,7 @@ PRINTED_STEP = 25
 
 
 def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
-    """Return a callback that prints the notices of the server and of its archiver."""
+    """Return a callback that prints notices from the server and the backup process."""
     from sturdis.cli.archive import notices as archive_notices
 
     of_server = (json_notices if output.json else text_notices)(
@@ -49,7 +49,7 @@ def printing(output: Output, *, beside_command: bool) -> NotifyBoth:
 
 
 def json_notices(output: Output, *, beside_command: bool) -> Notify:
-    """Return a callback that prints notices as JSON; to stderr if `up` also runs a command."""
+    """Return a callback that prints notices as JSON, to stderr if a child command is run."""
 
     def notify(notice: Notice) -> None:
         output.value(_values(notice), err=beside_command)
@@ -58,7 +58,7 @@ def json_notices(output: Output, *, beside_command: bool) -> Notify:
 
 
 def text_notices(output: Output, *, beside_command: bool) -> Notify:
-    """Print the banner when the server is ready, and everything else as a line to stderr."""
+    """Return a callback that prints the startup banner and logs other notices to stderr."""
     loading = _LoadingProgress(output)
 
     def notify(notice: Notice) -> None:
@@ -137,7 +137,7 @@ def _sentence(notice: Notice) -> str:
         case supervisor.Ended(status=status, wait=wait, last_words=last_words):
             exited = paint(f"the server {supervisor.exit_text(status)}", "red", sys.stderr)
             soon = f"in {wait:.0f}s" if wait else "now"
-            # A killed server logs nothing: its last lines are about something else.
+            # A killed server logs nothing, so its last log lines are unrelated.
             lines = [] if status == -SIGKILL else last_words.splitlines()
             log = "".join(f"\n{screen.INDENT}{line}" for line in lines)
             return f"{exited}, restarting {soon}{log}"
@@ -177,7 +177,7 @@ EVENTS: Mapping[type[Notice], str] = {
     supervisor.Ended: "ended",
     supervisor.ServesAgain: "serving",
 }
-"""The `event` of each notice in JSON; the notice's fields are the other keys."""
+"""Maps each notice type to its JSON `event` name. The notice's fields supply the other keys."""
 
 
 def _values(notice: Notice) -> Mapping[str, object]:
@@ -217,12 +217,12 @@ def ready_values(serving: UpServer) -> dict[str, object]:
 
 
 def banner(serving: UpServer, following: str, *, dashboard: str = "") -> str:
-    """Return the screen for a ready server.
+    """Format the banner shown when the server is ready.
 
     Args:
-        serving: The server.
-        following: The last of the next steps, including how to stop the server.
-        dashboard: The URL of the dashboard of `watch`, if it runs and is known.
+        serving: The running server.
+        following: Closing instructions, including how to stop the server.
+        dashboard: The URL of the `watch` dashboard, if known.
     """
     untested = "" if serving.tested else "; Sturdis is not tested with this version"
     temporary = " (deleted on exit)" if serving.ephemeral else ""

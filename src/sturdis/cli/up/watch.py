@@ -1,4 +1,4 @@
-"""`sturdis up --watch`: `watch` and its page beside the server."""
+"""`sturdis up --watch`: run `watch` and its dashboard alongside the local server."""
 
 import tempfile
 import threading
@@ -22,7 +22,7 @@ from sturdis.model.target import TargetRequest, UpServer
 from sturdis.text import units
 
 LAST_ROUND_SECONDS = 10
-"""How long `up` waits on exit for a running check, which may be delivering a message."""
+"""How long to wait on exit for an in-progress check, which may be sending an alert."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The commands that `archive status` advises, complete with the store, the server and its login."""
+"""Build the commands that `archive status` suggests, including connection options."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class Advice(Struct, frozen=True):
-    """Composes commands for a store and the server that is archived there."""
+    """Builds suggested commands for a backup and its source server."""
 
     store: str
     target: str = "TARGET"
@@ -22,12 +22,12 @@ class Advice(Struct, frozen=True):
 
     @classmethod
     def of(cls, store: str, server: "Reached") -> "Advice":
-        """Return the advice for a connected server, with its address and login options."""
+        """Create a builder from a connected server's address and connection options."""
         return cls.with_commands(store, server.commands, server.name)
 
     @classmethod
     def with_commands(cls, store: str, commands: Commands, name: str) -> "Advice":
-        """Take target and options from `commands`. `name` is the fallback for the address."""
+        """Create a builder from `commands`, using `name` as the fallback address."""
         target = "" if commands.context else commands.address or name
         return cls(store, target, commands.archive_options())
 
@@ -42,7 +42,7 @@ class Advice(Struct, frozen=True):
 
 
 def list_losses(advice: Advice) -> str:
-    """Return the `restore` command that lists the losses and asks which to undo.
+    """Return the `restore` command that lists the losses and asks which to restore.
 
     It is empty in Kubernetes, where `restore --context` without queues would replace all data.
     """

@@ -1,4 +1,4 @@
-"""Adds to a backup's status what restores have done, and what they have left stuck."""
+"""Add restore history and stuck jobs to a backup's status."""
 
 from msgspec.structs import replace
 
@@ -10,7 +10,7 @@ from sturdis.text import units
 
 
 def with_restores(status: Status, store: Store, server: Reached | None) -> Status:
-    """Return a status with the records of restores. Only `server` shows what is still stuck."""
+    """Add restore records to a status, rechecking stuck jobs if `server` is given."""
     status = replace(status, auto_restores=restores.automatic(store))
     if server is not None:
         stuck = blocked.remaining(store, server)

@@ -24,12 +24,12 @@ from sturdis.model.commands import Commands
 from sturdis.text import units
 
 OF_PARENTS = (Kind.CHILD_GONE, Kind.CHILD_COMPLETED, Kind.NO_CHILDREN)
-"""A parent whose child has failed is not among them, since a retry of the child releases it."""
+"""Problems that leave a parent stuck. Excludes failed children, which can be retried."""
 
 CHECK_SECONDS = 30.0
 
 MAX_RECORDED = 100
-"""The most parents or schedulers that are recorded for each problem of a queue."""
+"""Maximum number of parents or schedulers recorded per problem and queue."""
 
 SHOWN_IDS = 5
 
@@ -43,7 +43,7 @@ class Checked(Struct, frozen=True):
 
 
 def check(link: Link, queues: Collection[Queue]) -> Checked:
-    """Find the parents and schedulers of some queues that can never run. Only reads.
+    """Find parents and schedulers that can never run, without modifying the queues.
 
     Raises:
         SturdisError: As for `queues.check.run.check`.
@@ -84,7 +84,7 @@ def record(store: Store, link: Link, checked: Checked) -> None:
 
 
 def remaining(store: Store, server: Reached) -> list[Stuck]:
-    """Return what restores have left stuck, and has not been fixed since."""
+    """Return the jobs that earlier restores left stuck and that are still stuck."""
     if not (recorded := restores.stuck(store)):
         return []
     with server.link() as link:
@@ -92,7 +92,7 @@ def remaining(store: Store, server: Reached) -> list[Stuck]:
 
 
 def described(stuck: Sequence[Stuck], commands: Commands) -> Iterator[tuple[str, str]]:
-    """Yield a problem and its fix, for the parents and for the schedulers."""
+    """Yield one (problem, fix) pair each for stuck parents and stuck schedulers."""
     check_queues = commands.sturdis("queues check")
     if parents := [job for job in stuck if job.kind == "parent"]:
         problem = f"{_named(parents, 'parent job')} can never run, because children are missing"
@@ -132,7 +132,7 @@ def _still_stuck(link: Link, recorded: Sequence[Stuck]) -> Iterator[Stuck]:
 
 
 def _is_waiting(link: Link, queue: Queue, parent: bytes) -> bool:
-    """Return whether a parent waits, and has no children, or one that cannot release it."""
+    """Return whether a waiting parent has no children, or a missing or completed child."""
     score, children = ask(
         link,
         [

@@ -1,4 +1,4 @@
-"""Estimates what a backup sends in a day, since providers bill commands and requests."""
+"""Estimate a backup's daily Redis commands and storage requests, which providers bill for."""
 
 from msgspec import Struct
 
@@ -24,16 +24,16 @@ CHECKS = DAY_SECONDS / archiver.WATCH_SECONDS
 READS_PER_SNAPSHOT_CHECK = 2
 
 STEADY_BYTES_PER_SECOND = 10_000
-"""The replication stream of three or four jobs a second."""
+"""Approximate replication throughput at three or four jobs per second."""
 
 
 class Cost(Struct, frozen=True):
-    """An estimated number per day."""
+    """An estimated daily count under idle and busy load."""
 
     idle: int
-    """If no job changes."""
+    """The count when no jobs change."""
     busy: int
-    """If all queues are always busy, without the commands for single jobs."""
+    """The count when all queues are constantly busy, excluding per-job commands."""
 
     @classmethod
     def of(cls, idle: float, busy: float) -> "Cost":
@@ -47,7 +47,7 @@ def round_count(count: float) -> int:
 
 
 class Requests(Struct, frozen=True, kw_only=True):
-    """The storage requests of a day."""
+    """Daily storage request counts by type."""
 
     uploads: float = 0.0
     listings: float = 0.0
@@ -56,34 +56,34 @@ class Requests(Struct, frozen=True, kw_only=True):
 
     @property
     def total(self) -> float:
-        """The requests of all kinds."""
+        """The total number of requests."""
         return self.uploads + self.listings + self.reads + self.deletions
 
     @property
     def monthly_dollars(self) -> float:
-        """The price of 30 such days on S3."""
+        """The estimated S3 cost in dollars for 30 days."""
         return 30 * (UPLOAD_DOLLARS * (self.uploads + self.listings) + READ_DOLLARS * self.reads)
 
 
 class Estimate(Struct, frozen=True):
-    """What a backup sends in a day."""
+    """Estimated daily Redis commands and storage requests for a backup."""
 
     commands: Cost
     idle: Requests
     steady: Requests
-    """At a few jobs a second, which is enough for a change in every upload interval."""
+    """Requests at a few jobs per second, enough to trigger an upload in every interval."""
     busy: Requests
 
 
 def of_stream(every: float) -> Estimate:
-    """Estimate an archive of the stream that stores a segment every so many seconds."""
+    """Estimate the daily load of replication mode, given its upload interval in seconds."""
     busy_every = every / 2  # large segments are cut after half the time
     is_steady_large = STEADY_BYTES_PER_SECOND * busy_every >= session.BUSY_BYTES
     acknowledgements = DAY_SECONDS / session.ACK_SECONDS
     segment_commands = 2 * DAY_SECONDS / busy_every  # an acknowledgement and an INFO
     return Estimate(
         commands=Cost.of(acknowledgements, acknowledgements + segment_commands),
-        # Every check lists a backup that has few objects, and then reads the lease too.
+        # With few objects, every check lists the whole backup and also reads the lease.
         idle=Requests(listings=CHECKS, reads=LEASE_READS + CHECKS),
         steady=_estimate_requests(busy_every if is_steady_large else every),
         busy=_estimate_requests(busy_every),

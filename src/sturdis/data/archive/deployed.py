@@ -1,4 +1,7 @@
-"""The backup of a deployment in Kubernetes. Only its archiver's pod can open the store."""
+"""Read the backup status of a Kubernetes deployment.
+
+Only the backup pod has access to the backup location.
+"""
 
 import msgspec
 from msgspec import Struct
@@ -49,10 +52,10 @@ class _Answer(Struct):
 
 
 def status(cluster: Cluster, archiver: Manifest) -> Status | Unseen:
-    """Run `archive status` in the archiver's pod, which only reads.
+    """Run the read-only `archive status` command in the backup pod.
 
     Raises:
-        ClusterError: The user may not do that, the container is not running, or time ran out.
+        ClusterError: Permission was denied, the container is not running, or it timed out.
     """
     archived = task_pod.archived_by({"spec": {"template": archiver}})
     pod = Ref(POD, archiver["metadata"]["name"], archiver["metadata"]["namespace"])
@@ -70,7 +73,7 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
     if answer.error:
         return Unseen(f"{answer.error.what}: {answer.error.why}")
     faults = answer.faults
-    if faults is None:  # an older image has only sentences, and those of losses among them
+    if faults is None:  # older images report only messages, which include the losses
         of_losses = tuple(map(_old_sentence, answer.losses))
         sentences = (problem for problem in answer.problems if not problem.startswith(of_losses))
         faults = tuple(Fault("unknown", sentence) for sentence in sentences)
@@ -86,7 +89,7 @@ def parse_status(content: bytes, advice: Advice) -> Status | Unseen:
 
 
 def _old_sentence(loss: Shrinkage) -> str:
-    """Return how a loss begins its problem in the images that report no `faults`."""
+    """Return the message prefix used for a loss by images that do not report `faults`."""
     when = shown_time(loss.time_ms)
     if not loss.held_chain:
         return (
@@ -100,7 +103,10 @@ def _old_sentence(loss: Shrinkage) -> str:
 
 
 def _as_deployed(loss: Loss, advice: Advice) -> Loss:
-    """Return a loss whose advice runs in Kubernetes: this machine may not open the store."""
+    """Rewrite a loss's suggested commands to run in Kubernetes.
+
+    This machine may not have access to the backup location.
+    """
     into = (advice.target, *advice.options)
     restore = restore_command(advice.store, loss.named_queues, into, (loss.point, "--only"))
     accept = PLAIN.sturdis("archive", "accept", *advice.options, "--to", loss.point)

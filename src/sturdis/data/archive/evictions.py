@@ -1,4 +1,4 @@
-"""Lists one eviction as one loss.
+"""Merge the many small losses caused by an eviction into a single loss.
 
 A full server evicts single keys from all queues, for as long as it is full. A backup records that
 as many small losses, but a flow can only be restored if its parts in all queues come back together.
@@ -29,7 +29,7 @@ def is_eviction(loss: Loss) -> bool:
 
 
 def joined(losses: Iterable[Loss]) -> list[Loss]:
-    """Return the losses in their order, with each eviction in the place of its first part."""
+    """Merge the parts of each eviction into one loss, at the position of the first part."""
     groups: list[list[Loss]] = []
     eviction: list[Loss] = []
     for loss in losses:

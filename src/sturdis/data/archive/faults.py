@@ -1,4 +1,4 @@
-"""Why a backup is not current or not restorable. The server's losses are no faults of it."""
+"""Reasons a backup is out of date or not restorable, excluding data loss on the server."""
 
 from typing import Literal
 
@@ -11,7 +11,7 @@ Code = Literal[
     "damaged",  # an object is corrupt or missing
     "other_server",  # the store has another server or database, or this one before a restart
     "no_archiver",
-    "behind",  # the server has what the store lacks, for longer than the archiver promises
+    "behind",  # the backup lags behind the server by more than the expected delay
     "unproven",  # a test restore has failed, cannot run, or is overdue
     "no_reader",  # no server on this machine can load the archive
     "unknown",  # something could not be checked

@@ -1,4 +1,4 @@
-"""Calls an outside monitor for as long as the backup is current, so that silence is the alarm."""
+"""Ping an external monitor while the backup is up to date, as a dead man's switch."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -8,12 +8,12 @@ from threading import Event, Thread
 from sturdis.data.archive.notices import HeartbeatFailed, Notice
 
 EVERY = 20.0
-"""Seconds between two calls. Healthchecks takes at most five a minute."""
+"""Seconds between pings. Healthchecks accepts at most five per minute."""
 
 POLL_SECONDS = 0.5
 
 Beat = Callable[[], str]
-"""Calls the monitor, and returns why that failed, or an empty string."""
+"""Pings the monitor and returns an error message, or an empty string on success."""
 
 
 @contextmanager

@@ -31,7 +31,7 @@ Kind = Literal["stream", "exports"]
 Values = Mapping[str, object]
 
 Purpose = Literal["check", "routine", "restore"]
-"""What a status is for. A `routine` check leaves the search for new losses to the archiver."""
+"""Why the status was requested. A `routine` check leaves loss detection to the backup process."""
 
 MOST_HABITS = 3
 
@@ -41,11 +41,11 @@ QUIET = "the jobs had failed, may have run, or were deleted on purpose"
 
 
 class Loss(Struct, frozen=True, kw_only=True):
-    """Jobs that the backup holds and the server lacks, neither restored nor accepted."""
+    """Backed-up jobs that are missing from the server and not yet restored or acknowledged."""
 
     time_ms: int
     point: str
-    """The `--to` that undoes it, together with `--only`."""
+    """The `--to` value that restores the lost jobs when combined with `--only`."""
     kind: str
     """The likely cause, such as `flush` or `drain`; empty if unknown."""
     queues: tuple[Queue, ...]
@@ -54,12 +54,12 @@ class Loss(Struct, frozen=True, kw_only=True):
     is_certain: bool
     """False if the jobs may have run or been deleted on purpose. No check fails then."""
     is_of_all_queues: bool
-    """False if the restore must name `queues`, so as not to bring back an accepted loss."""
+    """False if the restore must be limited to `queues` to exclude an acknowledged loss."""
     description: str
     advice: str
-    """The commands that undo it or accept it."""
+    """The commands that restore or acknowledge the loss."""
     is_quiet: bool = False
-    """Whether it is ordinary use, which only a restore lists."""
+    """Whether the loss results from normal use and is only listed during a restore."""
     parts: "tuple[Loss, ...]" = ()
     """For an eviction that was recorded as several losses, those losses, the oldest first."""
     noticed_ms: int = 0
@@ -68,7 +68,7 @@ class Loss(Struct, frozen=True, kw_only=True):
     command: str = ""
     """The Redis command that caused it, if the backup has seen a flush."""
     is_recorded: bool = True
-    """False if only a comparison with the server shows it. It cannot be acknowledged yet."""
+    """False if the loss was only found by a live comparison and cannot be acknowledged yet."""
 
     @property
     def cause(self) -> str:
@@ -86,12 +86,12 @@ class Loss(Struct, frozen=True, kw_only=True):
 
     @property
     def id(self) -> str:
-        """Tells it from the other losses of its backup, for as long as it is open."""
+        """An identifier that is unique within the backup while the loss is open."""
         return self.point
 
     @property
     def named_queues(self) -> tuple[Queue, ...]:
-        """The queues that the restore command names; empty if it uses `--all-queues`."""
+        """The queues to pass to the restore command, or empty for `--all-queues`."""
         return () if self.is_of_all_queues else self.queues
 
 
@@ -99,26 +99,26 @@ class Status(Struct, frozen=True, kw_only=True):
     """Whether a backup is restorable and current, and which lost jobs it holds."""
 
     summary: Sequence[tuple[str, str]]
-    """Labels and values on what is stored, and how far that is behind the server."""
+    """(label, value) pairs describing the backup's contents and lag."""
     proof: Proof | None
     faults: Sequence[Fault]
     losses: Sequence[Loss]
-    """The oldest first."""
+    """The open losses, oldest first."""
     notes: Sequence[str]
     advice: Advice
     values: Values
     suspected: Loss | None = None
     """A possible loss that the backup cannot confirm, such as a restart after its end."""
     quiet: Sequence[Loss] = ()
-    """For a restore, the bulk deletions that raise no alarm but can be undone, the oldest first."""
+    """Restorable bulk deletions that trigger no alert, oldest first. Only set for a restore."""
     stored_until_ms: int | None = None
-    """All jobs that the server got before this time are stored; None if that was not measured."""
+    """The time up to which all jobs are backed up, or None if not measured."""
     auto_restores: Sequence[AutoRestore] = ()
     """What `--auto-restore` did after the last restarts, the oldest first."""
     stuck: Sequence[Stuck] = ()
     """The parents and schedulers that restores have left stuck; empty without a server."""
     stuck_problems: Sequence[tuple[str, str]] = ()
-    """The same as problems, each with its fix."""
+    """(problem, fix) pairs describing the entries in `stuck`."""
 
     @property
     def problems(self) -> list[str]:
@@ -144,7 +144,7 @@ class Point(Struct, frozen=True, kw_only=True):
     """An export, or a range of the stream, that can be restored."""
 
     columns: Mapping[str, str]
-    """Its cells in a table, by the title of the column."""
+    """The table cells for this restore point, keyed by column title."""
     values: Values
     problems: Sequence[str] = ()
     damage: Sequence[str] = ()
@@ -152,7 +152,7 @@ class Point(Struct, frozen=True, kw_only=True):
     is_damaged: bool = False
     advice: str = ""
     unknown: str = ""
-    """A message on why it could not be read. Its integrity is then unknown."""
+    """The reason the restore point could not be read, leaving its integrity unknown."""
 
 
 class Ranges(Struct, frozen=True):
@@ -165,7 +165,7 @@ class Ranges(Struct, frozen=True):
 
 
 class Deletions(Struct, frozen=True):
-    """Commands that deleted jobs in bulk, whether or not the jobs are back."""
+    """Commands that deleted jobs in bulk, whether or not the jobs were restored."""
 
     events: Sequence[Event] = ()
     is_complete: bool = True
@@ -185,10 +185,10 @@ class Proven(Struct, frozen=True):
 
 
 class Accepted(Struct, frozen=True):
-    """The losses that were accepted as intended."""
+    """The losses that were acknowledged as intentional."""
 
     lines: Sequence[str]
-    """A description of each."""
+    """A description of each loss."""
     values: Values
 
 
@@ -197,7 +197,7 @@ class Pruned(Struct, frozen=True):
 
     expired: Expired
     warnings: Sequence[str]
-    """Why more is kept than was asked for. Lines after the first of each are advice."""
+    """Reasons why more was kept than requested, each optionally followed by lines of advice."""
 
 
 class Backup(Protocol):
@@ -209,7 +209,7 @@ class Backup(Protocol):
 
     @property
     def store(self) -> Store:
-        """Where its objects are."""
+        """The store that contains the backup's objects."""
 
     def status(
         self, server: Reached | None = None, advice: Advice | None = None, use: Purpose = "check"
@@ -220,7 +220,7 @@ class Backup(Protocol):
         """
 
     def points(self, last: int = 0) -> tuple[int, Iterator[Point]]:
-        """Return the number of older points skipped, and the `last` (0: all), oldest first."""
+        """Return the number of skipped points and the `last` points (all if 0), oldest first."""
 
     def ranges(self) -> Ranges:
         """Return the times that can be restored."""
@@ -229,7 +229,7 @@ class Backup(Protocol):
         """Return when the newest write or export was stored; 0 if there is none."""
 
     def find_restart_points(self, since_ms: int) -> list[str]:
-        """Return the restore point before each restart since a time, even if it is no loss."""
+        """Return the restore point before each restart since `since_ms`, even without a loss."""
 
     def verify(self, tell: Callable[[int, int], None]) -> Iterator[Point]:
         """Read each restore point in full. `tell` gets the parts read so far and their total."""
@@ -244,7 +244,7 @@ class Backup(Protocol):
         """
 
     def accept(self, queues: Sequence[str] = (), point: str | None = None) -> Accepted:
-        """Accept losses as intended, optionally only in `queues` or at `point`."""
+        """Acknowledge losses as intentional, optionally only in `queues` or at `point`."""
 
     def recording_damage(self) -> AbstractContextManager[None]:
         """Record any damage that a restore in the block runs into, so that `status` fails."""

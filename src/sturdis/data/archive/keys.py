@@ -1,7 +1,7 @@
-"""The age keys of encrypted archives, as the environment names them.
+"""Load the age keys for encrypted backups from the environment.
 
-Like the credentials of a bucket, they are in variables: every store that a process opens gets them,
-and so does the child that proves the archive. `--key-file` and `--recipient` set those variables.
+Like bucket credentials, keys are passed in environment variables, so they are available to every
+store and to the restore test subprocess. `--key-file` and `--recipient` set these variables.
 """
 
 import contextlib
@@ -17,7 +17,7 @@ from sturdis.errors import MachineError, UsageError
 from sturdis.model import commands
 
 KEY_FILE_VARIABLE = "STURDIS_KEY_FILE"
-"""Names the key files, separated as in PATH."""
+"""The paths of the key files, separated as in PATH."""
 
 KEY_VARIABLE = "STURDIS_KEY"
 """Holds the content of a key file, for platforms that pass secrets in variables."""
@@ -32,12 +32,12 @@ _MAKE_ONE = "pass a key file created with `age-keygen -o key`"
 
 @dataclass(frozen=True)
 class Keys:
-    """The keys that a process was given."""
+    """The encryption keys configured for this process."""
 
     secrets: Mapping[str, str] = field(repr=False)
     """The secret keys, by their public keys."""
     recipients: frozenset[str] = frozenset()
-    """More public keys, whose secret keys are elsewhere."""
+    """Additional public keys whose secret keys are not available here."""
 
 
 @contextlib.contextmanager
@@ -98,18 +98,18 @@ def _absolute(file: str | os.PathLike[str]) -> str:
 
 
 def key_files(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """Return the paths of the key files that an environment names."""
+    """Return the key file paths set in the environment."""
     paths = environ.get(KEY_FILE_VARIABLE, "").split(os.pathsep)
     return tuple(_absolute(path) for path in paths if path)
 
 
 def recipients(environ: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """Return the public keys that an environment names."""
+    """Return the recipient public keys set in the environment."""
     return tuple(environ.get(RECIPIENTS_VARIABLE, "").replace(",", " ").split())
 
 
 def load(environ: Mapping[str, str]) -> Keys | None:
-    """Load the keys that an environment names; None if it names none.
+    """Load the keys configured in the environment, or return None if there are none.
 
     Raises:
         UsageError: `usage.key`.
@@ -134,7 +134,7 @@ def load(environ: Mapping[str, str]) -> Keys | None:
             secrets |= _secrets(source, text)
         return Keys(secrets, frozenset(map(_recipient, public_keys)))
     for name in (KEY_FILE_VARIABLE, KEY_VARIABLE):
-        if name in environ:  # a secret that did not arrive must not mean a backup in the clear
+        if name in environ:  # a missing secret must not result in an unencrypted backup
             raise _empty(name)
     if public_keys:
         why = "the backup process must read its own backup to resume and to run restore tests"
@@ -161,7 +161,7 @@ def _read(path: str) -> str:
 
 
 def _secrets(source: str, text: str) -> dict[str, str]:
-    """Parse a file of `age-keygen`. Errors never quote a line, which may be a secret."""
+    """Parse an `age-keygen` file. Errors never quote its lines, which may be secret."""
     import pyrage
 
     if text.lstrip().startswith(("age-encryption.org/", "-----BEGIN AGE")):
@@ -179,7 +179,7 @@ def _secrets(source: str, text: str) -> dict[str, str]:
         if line.startswith("#"):
             continue
         try:
-            for word in line.split():  # a variable of a .env file has only one line
+            for word in line.split():  # values in a .env file are limited to one line
                 by_public_key[str(pyrage.x25519.Identity.from_str(word).to_public())] = word
         except (pyrage.IdentityError, UnicodeError):
             kind = "a public key" if line.startswith("age1") else "unrecognized text"

@@ -1,4 +1,4 @@
-"""Opens a backup. This is the only place that asks a store which kind it holds."""
+"""Open a backup. This is the only module that detects which mode a backup uses."""
 
 from collections.abc import Sequence
 

@@ -33,9 +33,9 @@ BEGUN = "begun"
 """Name of a chain's first object. With no snapshot after it, some writes are not archived."""
 
 ACCEPTED = "accepted"
-"""Name of an empty object that accepts the drop in key count before its chain.
+"""Name of the empty object that acknowledges a drop in key count before its chain.
 
-With a dash and a digest appended, it accepts the loss of jobs that only its chain has.
+With a dash and a digest appended, it acknowledges the loss of jobs that exist only in that chain.
 """
 
 REVIEW = "lost-jobs.json.zst"
@@ -54,7 +54,7 @@ CLOCK_STEPS = "clock/"
 """Key prefix of the empty objects that record when the archiver's clock was set back."""
 
 ACCIDENTS = "accidents/"
-"""Key prefix of the accident index, a cache that avoids rereading the stream."""
+"""Key prefix of the bulk deletion index, a cache that avoids rereading the stream."""
 
 HEAD = b"#STURDIS "
 """Prefix of a segment's header line, which servers skip as an AOF annotation."""
@@ -81,7 +81,7 @@ class SegmentHead(Struct, frozen=True):
     start: int
     """Replication offset at the end of the previous segment."""
     end: int
-    """Replication offset at its own end."""
+    """Replication offset at the end of this segment."""
     db: int
     """The database that is selected at its end."""
     time_ms: int
@@ -93,7 +93,7 @@ class SegmentHead(Struct, frozen=True):
     keys: int | UnsetType = UNSET
     """The server's key count, sampled shortly before. Earlier releases did not record it."""
     clock_ms: int | UnsetType = UNSET
-    """What the archiver's clock read, if it had been set back to before `time_ms`."""
+    """The backup process's actual clock time, if it had been set back to before `time_ms`."""
 
     def line(self) -> bytes:
         """Return the encoded header line."""
@@ -121,7 +121,7 @@ class SnapshotRecord(Struct, frozen=True):
     It is the hash of the preceding segment, or the snapshot's own if it starts the chain.
     """
     db: int = 0
-    """The database that is selected there."""
+    """The database selected at the snapshot's offset."""
     address: str = ""
     """The server's address without its login; another server may later adopt the archive."""
     clock_ms: int | UnsetType = UNSET
@@ -129,7 +129,7 @@ class SnapshotRecord(Struct, frozen=True):
     from_aof: bool | UnsetType = UNSET
     """Set at a chain's start if the server keeps its data through restarts in an AOF."""
     increments: int | UnsetType = UNSET
-    """At a chain's start, the calls of INCR since the server started, if it counts them."""
+    """At a chain's start, the number of INCR calls since the server started, if reported."""
 
     @property
     def link(self) -> "ChainEnd":
@@ -156,7 +156,7 @@ class Proof(Struct, frozen=True):
     """Whether the test failed because no installed server could load the archive."""
 
     def fails(self, chain: str) -> bool:
-        """Return whether this result fails a chain. Damage in another chain does not."""
+        """Return whether the test failed for this chain, ignoring damage in other chains."""
         return bool(self.differences) and self.damaged_chain in ("", chain)
 
     @property
@@ -169,10 +169,10 @@ class Place(Struct, frozen=True, order=True):
     """The start of a segment or the position of a snapshot, as encoded in object names."""
 
     number: int
-    """Number of the segment that begins there."""
+    """The number of the segment that starts at this position."""
     offset: int
     time_ms: int
-    """When the last byte before it arrived."""
+    """The time the last byte before this position was received."""
 
     def __str__(self) -> str:
         return f"{self.number:08}-{self.offset:015}-{compact(self.time_ms)}"
@@ -221,7 +221,7 @@ SHOWN_HISTORY = 8
 
 
 def position(history: str, offset: int) -> str:
-    """Return a position as it is printed, and as `--to` takes it: `3f9a1b2c:1234`.
+    """Format a position for display and for `--to`, such as `3f9a1b2c:1234`.
 
     An offset alone is ambiguous: a restarted server gets a new replication ID.
     """
@@ -229,7 +229,7 @@ def position(history: str, offset: int) -> str:
 
 
 def shown_time(time_ms: int) -> str:
-    """Return a time as it is printed, and as `--to` takes it."""
+    """Format a timestamp for display and for `--to`."""
     utc = datetime.fromtimestamp(time_ms // 1000, UTC)
     return f"{utc:%Y-%m-%dT%H:%M:%S}.{time_ms % 1000:03}Z"
 
@@ -323,7 +323,7 @@ def parse(name: str, size: int = 0) -> Part | None:
 
 
 def chains(objects: Iterable[tuple[str, int]]) -> tuple[Chain, ...]:
-    """Return the chains among objects, the oldest first.
+    """Group objects into chains, oldest first.
 
     Args:
         objects: Name and size of each, in any order. Other objects are ignored.
@@ -410,7 +410,7 @@ def split_stream(name: str, chunks: Iterable[bytes]) -> Iterator[tuple[bytes, Se
 
 
 def require_successor(name: str, head: SegmentHead, number: int, before: "ChainEnd") -> None:
-    """Refuse a segment that does not continue its predecessor.
+    """Raise an error if a segment does not continue from the previous one.
 
     Raises:
         ArchiveError: `archive.damaged`.

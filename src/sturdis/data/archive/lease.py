@@ -1,4 +1,4 @@
-"""The lease of a store: which archiver writes there, and on which schedule.
+"""The lease that records which backup process writes to a store, and on what schedule.
 
 `status` checks the schedule. If a second archiver writes its own record, the first one objects by
 writing its record back, and the second exits: docs/decisions/archive.md#one-archiver.
@@ -24,7 +24,7 @@ from sturdis.model import formats
 from sturdis.model.bullmq import expectations
 
 POLL_SECONDS = 2.0
-"""Seconds between two reads of the record; one GET each costs 0.5 $ a month."""
+"""Seconds between reads of the lease. The GET requests cost about $0.50 per month."""
 
 ANSWER_POLL_SECONDS = 0.25
 
@@ -35,10 +35,10 @@ A copy has the same replication ID, and `redis://redis:6379` differs in each nam
 """
 
 ANYONE = "*"
-"""The value of `answers` when the rival's record is encrypted, so that its id is unknown."""
+"""The value of `answers` when the other process's record is encrypted and its ID unknown."""
 
 RELEASE_SECONDS = 2.0
-"""Longest wait at the end for a store that does not answer."""
+"""The maximum time to wait for an unresponsive store during shutdown."""
 
 
 class ArchiverRecord(Struct, frozen=True):
@@ -47,29 +47,29 @@ class ArchiverRecord(Struct, frozen=True):
     format: int = formats.FIRST
     id: str = ""
     generation: int = 0
-    """One more than in the record that it replaced, so the lower one was there first."""
+    """Incremented with each claim, so the lower generation identifies the earlier process."""
     answers: str = ""
     """The id of a later archiver that must exit, because this one is still running."""
     is_running: bool = False
     """False once it was stopped; an archiver that is killed leaves it true."""
     chain: str = ""
-    """The chain that it writes; empty if it has none yet."""
+    """The chain being written, or empty if there is none yet."""
     every_ms: int = 1000
-    """The longest time for which it holds a write before it stores it."""
+    """The maximum time a write is buffered before it is stored."""
     proofs: Schedule | None = None
     target: str = ""
-    """The address of a server that is exported, for advice; it has no password."""
+    """The exported server's address without its password, used in suggested commands."""
     unread: str = ""
-    """What the server had no room to send for the last export, which therefore failed."""
+    """The data that the server lacked the memory to send, causing the last export to fail."""
     failure: str = ""
     failed_ms: int = 0
     """Why and when an export last failed for another reason. A later export makes that obsolete."""
     expect: tuple[str, ...] = ()
-    """The expectations that name queues which are drained on purpose."""
+    """The per-queue rules for queues that are drained intentionally."""
 
 
 def read(store: Store) -> ArchiverRecord | None:
-    """Return the record; None if there is none, as with earlier releases, or it is damaged.
+    """Return the lease record, or None if it is damaged or absent (as in older versions).
 
     Raises:
         ArchiveError: `archive.store`.
@@ -83,14 +83,14 @@ def read(store: Store) -> ArchiverRecord | None:
         return None
     except ArchiveError as error:
         if error.code == "archive.key":
-            encryption.require_key_early(store)  # the marker knows which key is needed
+            encryption.require_key_early(store)  # the marker records which key is needed
         if error.code != "archive.damaged":
             raise
         return None
 
 
 def expected(store: Store) -> expectations.Expectations:
-    """Return the expectations that the archiver was given. Errors as for `read`."""
+    """Return the backup process's per-queue rules. Raises the same errors as `read`."""
     with suppress_codes("archive.key"):  # it was written for a key that was replaced
         if record := read(store):
             return expectations.parse(record.expect)
@@ -98,7 +98,7 @@ def expected(store: Store) -> expectations.Expectations:
 
 
 def other_writer(store: Store, why: str) -> ArchiveError:
-    """Return the error that another archiver writes to the store."""
+    """Build the error raised when another backup process is writing to the store."""
     return ArchiveError(
         "archive.other_writer",
         f"another backup process is writing to {store}",
@@ -108,7 +108,7 @@ def other_writer(store: Store, why: str) -> ArchiveError:
 
 
 def await_release(store: Store, stop: Event, seconds: float) -> None:
-    """Wait at most so long until the archiver of a store has recorded its stop."""
+    """Wait up to `seconds` for the current backup process to release the lease."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline and not stop.wait(POLL_SECONDS / 2):
         with suppress(ArchiveError):  # the next claim reports it
@@ -125,10 +125,10 @@ class Lease:
     """Keeps the record of one archiver in the store. Failing to write it never stops a backup.
 
     Args:
-        store: The archive's store.
-        is_able: Returns whether the archiver still works. If not, it yields to another.
-        warn: Called once if the store has the record but refuses to replace it.
-        expect: The team's expectations. Those of drains are published for `status` and `prune`.
+        store: The backup's store.
+        is_able: Returns whether the archiver still works. If not, another one may take over.
+        warn: Called once if the store refuses to overwrite the existing record.
+        expect: Per-queue rules. The drain rules are published for `status` and `prune`.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class Lease:
         self._record: ArchiverRecord | None = None
         self._is_written = False
         self.is_lost = False
-        """Whether another archiver has the store."""
+        """Whether another backup process has taken over the store."""
 
     @property
     def is_held(self) -> bool:
@@ -159,7 +159,7 @@ class Lease:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Answer other archivers during the block, and record the stop at its end."""
+        """Maintain the lease in a background thread, and release it on exit."""
         stop = Event()
         thread = Thread(target=self._watch, args=(stop,), name="lease", daemon=True)
         thread.start()
@@ -170,7 +170,7 @@ class Lease:
             thread.join(RELEASE_SECONDS)
 
     def claim(self) -> bool:
-        """Write the record once. Return whether it replaced that of a possibly live archiver.
+        """Claim the lease once, and return whether the previous holder may still be running.
 
         Raises:
             ArchiveError: `archive.store`.
@@ -190,7 +190,7 @@ class Lease:
             return before.is_running and self._is_written
 
     def await_answer(self, stop: Event) -> None:
-        """Give an earlier archiver the time to object.
+        """Give the previous lease holder time to reassert its claim.
 
         Raises:
             ArchiveError: `archive.other_writer`.
@@ -205,7 +205,7 @@ class Lease:
         self.require()
 
     def require(self) -> None:
-        """Raise `archive.other_writer` if another archiver has the store."""
+        """Raise `archive.other_writer` if another process holds the lease."""
         if self.is_lost:
             raise other_writer(
                 self._store, "the other process is still running, and continues the backup"
@@ -219,7 +219,7 @@ class Lease:
         keep: float | None,
         target: str = "",
     ) -> None:
-        """Record the chain, the seconds between two segments and two proofs, and the retention."""
+        """Record the chain, the segment and restore test intervals, and the retention period."""
         with self._lock:
             if (record := self._record) is not None:
                 proofs = schedule.continued(record.proofs, proof_seconds, clock.now_ms(), keep)
@@ -239,7 +239,7 @@ class Lease:
             self._write(replace(self._record, proofs=proofs.failed(failure, last)))
 
     def record_unread(self, unread: str) -> None:
-        """Record what an export could not read; empty once one has read all."""
+        """Record the data an export could not read, or clear it with an empty string."""
         self._amend(unread=unread)
 
     def record_failure(self, failure: str) -> None:
@@ -280,7 +280,8 @@ class Lease:
             elif (stored.generation, stored.id) <= (record.generation, record.id):
                 self._write(record, is_forced=True)  # it was not stored, or was not seen
             elif stored.is_running and stored.chain not in ("", record.chain):
-                self.is_lost = True  # it has begun another chain while this one was away
+                # The other process started a new chain while this one was unresponsive.
+                self.is_lost = True
             elif self._is_able():
                 self._write(replace(record, answers=stored.id), is_forced=True)
 
@@ -295,7 +296,7 @@ class Lease:
             self._warn_of_stale_record(error)
 
     def _warn_of_stale_record(self, error: ArchiveError) -> None:
-        """Warn unless the store is down as a whole, which the archiver reports by itself."""
+        """Warn about a stale lease, unless the whole store is down, which is reported elsewhere."""
         with suppress(SturdisError):
             if not self._has_warned and read(self._store) is not None:
                 self._has_warned = True

@@ -1,6 +1,6 @@
-"""`archive log`: the commands and the accidents that an archive holds.
+"""`archive log`: list the commands and bulk deletions in a backup.
 
-An accident is a bulk deletion of jobs, such as a flush, an obliterate or a drain.
+Bulk deletions include flushes, obliterates and drains.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -30,7 +30,7 @@ class Logged(Struct, frozen=True):
 
 
 def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged]:
-    """Yield the wanted commands of an archive, oldest first.
+    """Yield the commands in a backup that match `wanted`, oldest first.
 
     Raises:
         UsageError: `usage.store`.
@@ -43,7 +43,7 @@ def log(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logge
 
 
 def _openable(store: Store, chains: Sequence[Chain]) -> Iterator[Chain]:
-    """Yield the chains that the given keys open, and then raise if there are others."""
+    """Yield the chains that can be decrypted, then raise if any cannot."""
     yield from encryption.openable(store, chains)
     for chain in chains:
         if period := encryption.locked(store, chain.name):
@@ -79,7 +79,7 @@ def _accidents_of(index: Index, chain: Chain, read: accident_index.Read) -> Iter
 
 
 def accidents(address: str) -> Iterator[Event]:
-    """Yield the accidents of an archive, oldest first; errors as for `log`."""
+    """Yield a backup's bulk deletions, oldest first. Raises the same errors as `log`."""
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)
     for chain in _openable(store, chains):
@@ -89,9 +89,9 @@ def accidents(address: str) -> Iterator[Event]:
 
 
 def summarised(address: str, wanted: Callable[[StreamCommand], bool]) -> Iterator[Logged | Event]:
-    """Yield commands like `log`, but replace each accident's commands by one event.
+    """Yield commands like `log`, but collapse each bulk deletion into a single event.
 
-    A second reader runs ahead, since an accident's kind is known only at its end.
+    A second reader runs ahead, since the kind of a deletion is only known once it ends.
     """
     store = open_store(address)
     chains, index = segments.chains(store), Index(store)

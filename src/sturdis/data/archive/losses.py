@@ -1,4 +1,4 @@
-"""Decides whether a server has lost jobs, and whether they are back.
+"""Determine whether a server has lost jobs, and whether they have been restored.
 
 A job is known by its `timestamp`, the time at which it was added. A restore keeps that even under a
 new id, and a new job with a reused id has another: docs/decisions/archive.md#lost-jobs.
@@ -42,7 +42,7 @@ OF_ONE_QUEUE: tuple[Cause, ...] = ("obliterate", "drain", "del")
 Verdict = Literal["lost", "intact", "unknown"]
 
 CameBack = Literal["empty", "older", ""]
-"""What a server had after a restart or a failover: none of its jobs, or an earlier state of them.
+"""The state of a server's data after a restart or failover: empty or out of date.
 
 It is empty if neither is certain, for example because a queue may have been deleted meanwhile.
 """
@@ -78,7 +78,7 @@ class Marks(Struct, omit_defaults=True):
 
 
 class LostQueue(Struct, omit_defaults=True):
-    """The lost jobs of one queue that are not back yet."""
+    """The lost jobs of one queue that have not been restored yet."""
 
     queue: Queue
     last_event: EventId = ()
@@ -97,7 +97,7 @@ class LostQueue(Struct, omit_defaults=True):
 
     @property
     def jobs(self) -> int:
-        """How many are still missing."""
+        """The number of jobs that are still missing."""
         return sum(self.by_timestamp.values()) + len(self.by_id) + len(self.schedulers)
 
     def add(self, job: bytes, timestamp: int) -> None:
@@ -164,7 +164,7 @@ def marked_job(mark: bytes) -> tuple[bytes, int] | None:
 
 
 class Loss(Struct):
-    """A point of an archive after which the server lacked jobs."""
+    """A point in the replication stream at which the server lost jobs."""
 
     cause: Cause
     chain: str
@@ -173,11 +173,11 @@ class Loss(Struct):
     """The last position that still has the jobs, as `restore --to` takes it."""
     time_ms: int
     next_chain: str
-    """The chain that goes on without them; after a deletion, the same one."""
+    """The chain that continues without the jobs. Same as `chain` after a deletion."""
     keys_before: int = 0
     keys_after: int = 0
     most_keys: int = 0
-    """The highest key count since."""
+    """The highest key count since the loss."""
     queues: list[LostQueue] = []
     unknown: str = ""
     """Why it is uncertain whether jobs were lost; empty if they certainly were."""
@@ -191,19 +191,19 @@ class Loss(Struct):
 
 
 class QuietLoss(Struct, frozen=True):
-    """Jobs that went in bulk without having completed, and raise no alarm."""
+    """A bulk removal of uncompleted jobs that does not trigger an alert."""
 
     cause: str
     position: str
     time_ms: int
     file: str
-    """The id in the marks that its restore leaves."""
+    """The file ID written to the restore markers when these jobs are restored."""
     queues: list[Queue]
     jobs: int
 
 
 def file_of(history: str, offset: int) -> str:
-    """Return the id of the file that undoes an accident, given its last position."""
+    """Return the restore file ID for a bulk deletion, given the last position before it."""
     return hashlib.sha256(layout.position(history, offset).encode()).hexdigest()[:12]
 
 
@@ -258,7 +258,7 @@ class Comparison(Struct, kw_only=True):
     was_drained: bool = False
     """Whether its events are complete, and a job is gone without a final event."""
     cutoff: Cutoff | None = None
-    """For a queue without events after a restart, which jobs the server can have come back with."""
+    """For a queue without events, the bounds on which jobs could have survived the restart."""
     lacks_newer_job: bool = False
     """With a `cutoff`, whether an unfinished job is gone that is newer than all survivors."""
     lacks_future_job: bool = False
@@ -271,7 +271,7 @@ class Comparison(Struct, kw_only=True):
 
     @property
     def went_back(self) -> bool:
-        """Whether it has certainly been deleted, or put into an earlier state."""
+        """Whether the queue was definitely deleted or rolled back."""
         lacks_event = self.events is not None and self.events.is_complete
         signs = (
             not self.exists,
@@ -284,7 +284,7 @@ class Comparison(Struct, kw_only=True):
 
 
 def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[Queue, Verdict]:
-    """Return for each queue whether the jobs that are gone were lost, or have left as usual.
+    """Determine for each queue whether its missing jobs were lost or removed normally.
 
     Args:
         queues: All queues that the server had before the gap.
@@ -293,7 +293,7 @@ def judge(queues: Mapping[Queue, Comparison], *, is_same_history: bool) -> dict[
     has_old_data = is_same_history or any(
         comparison.survivors or comparison.went_on for comparison in queues.values()
     )
-    # On a server that has kept its data, that is how a temporary queue ends: it is obliterated.
+    # If the server kept its data, treat these as temporary queues that were obliterated after use.
     done = {
         queue
         for queue, comparison in queues.items()
@@ -343,7 +343,7 @@ def _verdict(
 def came_back(
     queues: Iterable[Comparison], *, is_same_history: bool, has_older_events: bool = False
 ) -> CameBack:
-    """Return what the server had after a gap in the backup, given all its earlier queues.
+    """Return whether the server was empty or had older data after a gap in the backup.
 
     `has_older_events` says that some queue has earlier events from the backup, but not the last.
     """
@@ -357,7 +357,7 @@ def came_back(
 
 
 def chosen(lost: Iterable[Queue], names: Sequence[str]) -> set[Queue]:
-    """Return the lost queues that a user names; a name without a prefix means any prefix.
+    """Return the lost queues matching `names`. A name without a prefix matches any prefix.
 
     If nothing is lost, any name is allowed: a script may run `archive accept` after every drain.
 
@@ -419,8 +419,8 @@ def advice(
 ) -> str:
     """Return the commands that restore a loss, or acknowledge it.
 
-    `options` are those with which `target` is reached, and `only` are the queues of a loss that
-    does not cover all.
+    `options` are the connection options for `target`. `only` lists the affected queues if the loss
+    does not cover all of them.
     """
     restore = loss_command(store, point, only, (target, *options))
     return alternatives(restore, accept_command(store, point, only, target))
@@ -445,7 +445,8 @@ def loss_command(
 def runs_in_cluster(target: str) -> bool:
     """Return whether a command for `target` runs in Kubernetes.
 
-    It then needs the user's version and the image's, and either may lack `--loss`.
+    Such a command must work with both the user's version and the image's version, and either may
+    lack `--loss`.
     """
     return not target or bool(pod_namespace())
 
@@ -453,7 +454,7 @@ def runs_in_cluster(target: str) -> bool:
 def restore_command(
     store: str, queues: Sequence[Queue], into: Sequence[str], to: Sequence[str]
 ) -> str:
-    """Return the restore of some queues or all, given the words after `--into` and `--to`."""
+    """Build a restore command. `into` and `to` are the arguments for `--into` and `--to`."""
     which = _queue_options(queues) or ["--all-queues"]
     return commands.restore(store, which, into, to)
 

@@ -32,7 +32,7 @@ class Unguarded(Struct, frozen=True):
 
 
 class RestoreLimited(Struct, frozen=True):
-    """A restore of this archive needs more than this machine has, or is not exact."""
+    """Restoring this backup has requirements this machine does not meet, or would be inexact."""
 
     what: str
     why: str
@@ -47,7 +47,7 @@ class Followed(Struct, frozen=True):
     """Whether it took a full resync."""
     time_ms: int
     chain: str
-    """The chain that gets the writes."""
+    """The chain that new writes are appended to."""
     process: str = ""
     """The server's run ID; empty if it reports none."""
 
@@ -101,7 +101,7 @@ class Renewed(Struct, frozen=True):
     """A new snapshot is stored; restores start from it."""
 
     time_ms: int
-    """The point in time that it holds."""
+    """The point in time captured by the snapshot."""
     size: int
 
 
@@ -111,11 +111,11 @@ class Removed(Struct, frozen=True):
     objects: int
     size: int
     since_ms: int
-    """Every restore point from this time on stays."""
+    """All restore points from this time onward are kept."""
 
 
 class NotRenewed(Struct, frozen=True):
-    """The snapshot or the pruning after a proof failed."""
+    """Taking a snapshot or pruning failed after a restore test."""
 
     what: str
     why: str
@@ -160,7 +160,7 @@ class Scheduled(Struct, frozen=True):
 
 
 class MaintenanceFailed(Struct, frozen=True):
-    """A scheduled proof, snapshot or prune did not happen; archiving goes on."""
+    """A scheduled restore test, snapshot or prune failed. The backup continues."""
 
     what: str
     why: str
@@ -168,13 +168,13 @@ class MaintenanceFailed(Struct, frozen=True):
 
 
 class Waiting(Struct, frozen=True):
-    """Another archiver has the store, and this one waits for its end."""
+    """This backup process is waiting for another one to release the store."""
 
     seconds: float
 
 
 class HeartbeatFailed(Struct, frozen=True):
-    """The outside monitor could not be called."""
+    """The heartbeat could not be sent to the external monitor."""
 
     why: str
 

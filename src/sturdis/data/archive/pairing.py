@@ -4,12 +4,12 @@ from msgspec import Struct
 
 
 class Server(Struct, frozen=True):
-    """A server as a store has recorded it, or as it was reached."""
+    """The identity of a server, taken from a backup or a live connection."""
 
     names: frozenset[str] = frozenset()
     """Its addresses and Sentinel names, which survive a restart, and its run ids."""
     db: int | None = None
-    """The database in its address; None covers all."""
+    """The database number in the server's address, or None for all databases."""
 
 
 class Pairing(Struct, frozen=True):
@@ -18,7 +18,7 @@ class Pairing(Struct, frozen=True):
     is_source: bool
     from_db: int | None
     into_db: int | None
-    """Only `from_db` is restored, into this one. If both are None, each returns to its own."""
+    """The database that `from_db` is restored into. If both are None, numbers are preserved."""
     is_ambiguous: bool = False
     """Whether several stored databases could be meant. None of them is then restored."""
 
@@ -27,7 +27,7 @@ class Pairing(Struct, frozen=True):
         return self.from_db in (None, db)
 
     def compared_in(self, db: int) -> int:
-        """Return the server's database that shows whether a stored one has lost jobs."""
+        """Return the live database to compare a backed-up database against."""
         if self.is_source or self.into_db is None or db != self.from_db:
             return db
         return self.into_db
@@ -39,6 +39,6 @@ def pair(stored: Server, databases: set[int], server: Server) -> Pairing:
     has_backup = server.db in databases or (is_source and stored.db in (None, server.db))
     if server.db is None or has_backup:
         return Pairing(is_source, server.db, server.db)
-    if len(databases) == 1:  # the address can only mean a move
+    if len(databases) == 1:  # the user must intend to restore into a different database
         return Pairing(is_source, min(databases), server.db)
     return Pairing(is_source, server.db, server.db, is_ambiguous=bool(databases))

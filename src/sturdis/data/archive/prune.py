@@ -20,7 +20,7 @@ DAY_MS = 86_400_000
 
 
 class Kept(Struct, frozen=True):
-    """Objects that stay although they are older than the retention."""
+    """Objects that are kept despite being older than the retention period."""
 
     why: str
     objects: tuple[str, ...]
@@ -30,13 +30,13 @@ class Expired(Struct, frozen=True):
     """The objects that are not needed to restore any point within the retention period."""
 
     since_ms: int
-    """Every restore point from this time on stays."""
+    """All restore points from this time onward are kept."""
     objects: tuple[str, ...]
     size: int
     held_by: Shrinkage | None = None
     """The earliest open loss that keeps older objects from being pruned, if any."""
     kept: tuple[Kept, ...] = ()
-    """Expired objects that stay because they cannot be read, or are of another server."""
+    """Expired objects that are kept because they are unreadable or belong to another server."""
 
 
 def prune(
@@ -63,8 +63,8 @@ def remove_expired(
 ) -> Expired:
     """Remove the objects that are not needed to restore any point from `since` (Unix ms) on.
 
-    Chains that cannot be read or are of a server at another address stay, and so does the last
-    point before each data loss. Nothing is removed if the oldest snapshot that remains is damaged.
+    Chains that are unreadable or belong to a server at another address are kept, as is the last
+    point before each data loss. Nothing is removed if the oldest remaining snapshot is damaged.
 
     Raises:
         ArchiveError: `archive.none`, `archive.foreign`, `archive.damaged`; `archive.store`.
@@ -76,7 +76,7 @@ def remove_expired(
     all_losses = shrinkage.listed(store, chains, reviewed)
     open_losses = [loss for loss in all_losses if loss.time_ms <= since]
     held_by = next(iter(open_losses), None)
-    # Just before, since a snapshot with the time of a flush comes after it.
+    # Subtract 1 ms, because a snapshot with the same timestamp as a flush was taken after it.
     since = min((since, *(loss.time_ms - 1 for loss in open_losses if not loss.unknown)))
     encryption.require_current_key(store)
     exempt = unreadable(store, retention.expired(tuple(sizes), chains, since))

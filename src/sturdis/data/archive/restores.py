@@ -1,6 +1,6 @@
-"""What restores record in a backup: docs/archive-format.md#restores.
+"""Records that restores write to a backup. See docs/archive-format.md#restores.
 
-The records are reports, so a damaged one is skipped.
+These records are informational, so damaged ones are skipped.
 """
 
 from collections.abc import Sequence
@@ -38,14 +38,14 @@ class Stuck(Struct, frozen=True):
 
 
 class _Blocked(Struct, frozen=True):
-    """What was stuck after the last restore of each queue."""
+    """The parent jobs and schedulers left stuck by the last restore of each queue."""
 
     format: int = formats.FIRST
     stuck: tuple[Stuck, ...] = ()
 
 
 class Contact(Struct, frozen=True, kw_only=True):
-    """What is known about a server process, as of its last answer."""
+    """The state of a server process at the time of its last response."""
 
     run_id: str = ""
     answered_ms: int = 0
@@ -59,7 +59,7 @@ class Contact(Struct, frozen=True, kw_only=True):
 
 
 class Outage(Struct, frozen=True, kw_only=True):
-    """The time between the last answer of one server process, and the first of another."""
+    """The period between one server process's last response and its successor's first."""
 
     last_contact: Contact = Contact()
     run_id: str = ""
@@ -73,7 +73,7 @@ class Timeline(Struct, frozen=True, kw_only=True):
     polled_ms: int = 0
     contact: Contact = Contact()
     outages: tuple[Outage, ...] = ()
-    """The last ones, the oldest first."""
+    """The most recent outages, oldest first."""
 
     @property
     def is_current(self) -> bool:
@@ -124,13 +124,13 @@ def update(store: Store, record: AutoRestore) -> None:
 
 
 def stuck(store: Store) -> Sequence[Stuck]:
-    """Return what restores have left stuck. Some of it may have been fixed since."""
+    """Return the items left stuck by restores. Some may have been fixed since."""
     record = _read(store, _BLOCKED, _Blocked) if stores.exists(store, _BLOCKED) else None
     return record.stuck if record else ()
 
 
 def record_stuck(store: Store, found: Sequence[Stuck]) -> None:
-    """Replace the list of what restores have left stuck."""
+    """Replace the stored list of stuck parent jobs and schedulers."""
     store.upload(_BLOCKED, _content(_Blocked(stuck=tuple(found))))
 
 

@@ -1,4 +1,4 @@
-"""Works out which jobs a restarted server came back with, where no event says so.
+"""Determine which jobs survived a server restart when no events are available.
 
 After a restart from a snapshot, a missing job of Bull has two explanations. The snapshot lacked it,
 or the snapshot had it and a worker has run it since. The queue's ID counter separates the two,
@@ -27,14 +27,14 @@ UPTIME_ERROR_MS = 2_000
 Presence = Literal["present", "id_reused", "missing"]
 
 Side = Literal["kept", "lost", "unknown"]
-"""Whether the data that the server came back with had a job."""
+"""Whether a job was in the data that the server loaded after a restart."""
 
 
 class EarlierJob(NamedTuple):
     """A job from before the restart."""
 
     number: int
-    """Its ID if the counter generated that; 0 for a custom ID."""
+    """The auto-generated job ID, or 0 for a custom ID."""
     timestamp: int
     presence: Presence
 
@@ -50,7 +50,7 @@ class Cutoff(Struct, frozen=True):
     """The lowest ID and timestamp among the jobs that were certainly added after that point."""
 
     def locate(self, number: int, timestamp: int) -> Side:
-        """Return on which side of that point a missing job was added."""
+        """Return whether a missing job was added before or after the cutoff."""
         if number:
             is_later = number >= self.lost_number
             is_earlier = number < self.kept_number
@@ -117,7 +117,7 @@ def has_replayed_aof(info: Mapping[str, str]) -> bool:
 
 
 def count_increments(info: Mapping[str, str], commandstats: Mapping[str, str]) -> int | None:
-    """Return how far any ID counter can have risen since a server started; None if unknown."""
+    """Return the most any ID counter could have grown since startup, or None if unknown."""
     # A proxy may not count the commands inside of scripts. Unlike Redis, it reports no forks.
     is_reliable = commandstats and "rdb_last_cow_size" in info
     return replies.calls(commandstats, "incr") if is_reliable else None

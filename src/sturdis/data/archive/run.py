@@ -48,7 +48,7 @@ __all__ = [
 _GREETINGS = (Encrypted, Scheduled, Unguarded)
 
 CLAIM_SECONDS = 10.0
-"""How often a waiting archiver claims the store: one that was killed records no stop."""
+"""How often a waiting process retries the lease, since a killed holder never releases it."""
 
 
 def run(
@@ -110,7 +110,7 @@ def run(
 def _turns(
     store: Store, stop: Event, patience: float, notify: Callable[[Notice], None]
 ) -> Iterator[bool]:
-    """Yield whenever the store may be claimed: whether there is time for another attempt."""
+    """Yield before each attempt to claim the store. The value is True if time remains."""
     deadline, is_first = time.monotonic() + patience, True
     while not stop.is_set():
         yield time.monotonic() < deadline
@@ -121,14 +121,14 @@ def _turns(
 
 
 def _without_greetings(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
-    """Return `notify`, but silent on the settings that every new archiver reports."""
+    """Wrap `notify` to drop the notices that every archiver sends at startup."""
     return lambda notice: None if isinstance(notice, _GREETINGS) else notify(notice)
 
 
 def _has_run(
     archiver: Archiver, stop: Event, policy: Policy | None, beat: Beat | None, *, may_wait: bool
 ) -> bool:
-    """Run an archiver. With `may_wait`, return False if an earlier one keeps the store."""
+    """Run an archiver. If `may_wait` is set, return False when another one holds the lease."""
     try:
         with (
             Maintenance(archiver, policy).running() if policy else nullcontext(),
@@ -152,7 +152,7 @@ def _server_finder(reached: Reached, max_loss: float | None) -> Callable[[], Add
     if reached.kind != "sentinel":
         return None
 
-    def find_master() -> Address:  # while no sentinel answers, the last known one
+    def find_master() -> Address:  # falls back to the last known master if no sentinel responds
         nonlocal reached
         reached = replace(reached, address=failover.current_address(reached))
         return reached.address
@@ -168,7 +168,7 @@ def accept(address: str) -> Shrinkage | None:
 def accept_losses(
     address: str, queues: Sequence[str] = (), point: str | None = None
 ) -> list[Shrinkage]:
-    """Accept losses as intended, optionally only in `queues` or at `point`. Return them.
+    """Acknowledge losses, optionally only in `queues` or at `point`, and return them.
 
     Raises:
         UsageError: `usage.store`; `usage`: a queue has lost no jobs.
@@ -188,5 +188,5 @@ def accept_losses(
 
 
 def age_seconds(time_ms: int) -> float:
-    """Return the seconds since a time in ms since 1970."""
+    """Return the number of seconds since a Unix timestamp in milliseconds."""
     return max(0.0, time.time() - time_ms / 1000)

@@ -1,4 +1,4 @@
-"""Checks whether an archiver's scheduled test restores (proofs) are actually running."""
+"""Check whether scheduled restore tests are actually running."""
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -10,36 +10,36 @@ from sturdis.text import units
 GRACE_MS = 60_000
 
 TRANSIENT = ("archive.behind", "archive.store", "target.lost", "target.unreachable")
-"""Error codes that are not recorded: `status` sees them itself, and the proof is retried."""
+"""Error codes that are not recorded, because `status` detects them and the test is retried."""
 
 _NO_SERVER = "install the server version that was backed up, or pass it to `archive run --server`"
 _NEEDING_A_SERVER = ("data.newer_server", "data.not_proven")
 
 
 class Schedule(Struct, frozen=True):
-    """How often an archive is to be proven, and why the last attempt could not run."""
+    """The restore test interval, and the reason the last attempt could not run."""
 
     every_ms: int
     since_ms: int
-    """When proofs were first scheduled. A restart of the archiver does not move it."""
+    """When restore tests were first scheduled. Preserved across restarts."""
     took_ms: int = 0
-    """How long the last round took, rounded down to whole minutes."""
+    """The duration of the last restore test, rounded down to whole minutes."""
     failure: str = ""
     failed_after_ms: int = 0
-    """The time of the last proof before `failure`. Any later proof makes `failure` obsolete."""
+    """The time of the last restore test before `failure`. A later test supersedes `failure`."""
     keep_ms: int = 0
-    """The retention that is applied after each proof; 0 disables pruning."""
+    """The retention period applied after each restore test, or 0 to disable pruning."""
 
     def failed(self, failure: str, last: Proof | None) -> "Schedule":
-        """Return a copy that records a failure after the proof `last`."""
+        """Return a copy that records a failure after the restore test `last`."""
         return replace(self, failure=failure, failed_after_ms=last.time_ms if last else 0)
 
     def problem(self, last: Proof | None, now_ms: int) -> str:
-        """Return why proofs are not happening; empty if they are."""
+        """Return the reason restore tests are not running, or an empty string if they are."""
         proven_ms = last.time_ms if last else 0
         if self.failure and proven_ms <= self.failed_after_ms:
             return f"the scheduled restore test cannot run, so nothing is pruned: {self.failure}"
-        # One round may be missed, since a server or a store that is away for a moment costs one.
+        # Allow one missed test, since a brief server or store outage can cause that.
         since_ms = max(self.since_ms, proven_ms)
         if now_ms <= since_ms + 2 * (self.every_ms + self.took_ms) + GRACE_MS:
             return ""
@@ -52,7 +52,7 @@ class Schedule(Struct, frozen=True):
 def continued(
     before: Schedule | None, seconds: float | None, now_ms: int, keep: float | None = None
 ) -> Schedule | None:
-    """Carry a schedule over to an archiver that proves every `seconds`; None if never."""
+    """Return the schedule with a new test interval, or None if `seconds` is None."""
     if seconds is None:
         return None
     every_ms, keep_ms = round(1000 * seconds), round(1000 * (keep or 0))
@@ -62,7 +62,7 @@ def continued(
 
 
 def failure_of(error: SturdisError) -> str:
-    """Describe an error that keeps proofs from running, with advice; "" if it is transient."""
+    """Describe an error that prevents restore tests, or return an empty string if transient."""
     if error.code in TRANSIENT:
         return ""
     # This is stored, and the error's own advice may be a command that runs only where it arose.
@@ -70,5 +70,5 @@ def failure_of(error: SturdisError) -> str:
     if isinstance(error, ServerError) or error.code in _NEEDING_A_SERVER:
         remedy = _NO_SERVER
     elif error.code == "target.not_allowed":
-        remedy = error.do  # it names the rights
+        remedy = error.do  # lists the required permissions
     return " ".join(f"{error.what}: {error.why}. {units.capitalized(remedy)}".split())

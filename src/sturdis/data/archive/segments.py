@@ -37,11 +37,11 @@ from sturdis.text import units
 from sturdis.text.invocation import sturdis
 
 LEVEL = 3
-"""The zstd level: at about 300 MB/s a core, BullMQ's stream becomes a tenth."""
+"""The zstd level. It compresses BullMQ's stream tenfold at about 300 MB/s per core."""
 
 
 SLICE = 8 << 10
-"""Compressed bytes that are decompressed at once: a megabyte of them can become a gigabyte."""
+"""Compressed bytes to decompress per call, since a megabyte can expand to a gigabyte."""
 
 CHUNK = 1 << 20
 
@@ -134,13 +134,13 @@ def _parse_object(name: str, stored: SegmentObject, content: Iterable[bytes]) ->
 
 
 AT_ONCE = 8
-"""Objects that are downloaded concurrently: most are small, and a bucket is far away."""
+"""The number of concurrent downloads. Most objects are small, so latency dominates."""
 
 AHEAD_BYTES = 16 << 20
 """Compressed bytes that are downloaded ahead of the reader."""
 
 SMALL_OBJECT = 8 << 20
-"""Uncompressed bytes of an object up to which it is checked and read in one pass."""
+"""The maximum uncompressed size of an object that is verified and read in one pass."""
 
 
 def _download(
@@ -372,7 +372,7 @@ def _refuse_exports(store: Store, objects: Sequence[tuple[str, int]]) -> None:
 
 
 def require_readable(store: Store, owner: str = "") -> None:
-    """Refuse an archive of another format, or of another server than `owner`, if that is known.
+    """Check that the backup has a supported format and, if `owner` is given, belongs to it.
 
     Raises:
         ArchiveError: `archive.foreign`, `archive.not_ours`, `archive.key`, `archive.damaged`;
@@ -415,7 +415,7 @@ def require_readable(store: Store, owner: str = "") -> None:
 
 
 def require_whole(store: Store, name: str) -> None:
-    """Check by a listing that a chain can be restored to its end, if the store answers.
+    """Check that none of a chain's objects are missing. Skipped if the store is unreachable.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -499,7 +499,7 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
         [segment for segment in chain.segments if segment.place.offset <= offset][-2:]
     ):
         name = chain.segment(stored)
-        # Not to the end of a merged object: whoever uses its segments checks it.
+        # Stop early in a merged object. It is verified when its segments are actually used.
         for segment in _parse_object(name, stored, store.read(name)):
             if segment.head.start <= offset <= segment.head.end:
                 histories.add(segment.head.history)
@@ -514,7 +514,7 @@ def histories_at(store: Store, chain: Chain, offset: int) -> frozenset[str]:
 
 
 def end_place(store: Store, chain: Chain) -> Place:
-    """Return where a chain ends: the place that its next segment would have.
+    """Return the position at which the chain's next segment would start.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.

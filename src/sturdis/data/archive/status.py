@@ -1,6 +1,6 @@
-"""`archive status`: compares what is in the store with the server that takes the writes.
+"""`archive status`: compare a backup with the live server.
 
-A chain is a snapshot and the unbroken replication stream after it. A proof is a test restore.
+A chain is a snapshot and the unbroken replication stream after it.
 """
 
 import time
@@ -40,7 +40,7 @@ STORED_WITHIN = 5.0
 """Seconds within which a healthy archiver stores a write, with a wide margin; see `patience`."""
 
 LONGEST_EVERY = 60.0
-"""The longest time for which any archiver holds a write before it stores it."""
+"""The maximum time any backup process buffers a write before storing it."""
 
 LOOK_SECONDS = 0.2
 
@@ -70,7 +70,7 @@ class Status(Struct, frozen=True):
     faults: tuple[Fault, ...] = ()
     """The `problems` of the archive itself, with their codes."""
     of_failed_jobs: tuple[QuietLoss, ...] = ()
-    """The last flushes and restarts that took only failed jobs."""
+    """Recent flushes and restarts in which only failed jobs were lost."""
 
 
 class Coverage(Struct, frozen=True):
@@ -150,7 +150,7 @@ def status_of(
 
 
 def _backlog_faults(link: Link) -> Iterator[Fault]:
-    """Yield why no backup process can attach to a server, if its memory is the reason."""
+    """Yield a fault if the server lacks the memory for a backup process to attach."""
     info = client.info(link)
     if not isinstance(info, Unseen) and (shortfall := backlog.shortfall(info)):
         reason = f"the backup cannot attach: {shortfall.why}"
@@ -179,7 +179,7 @@ def _chain_faults(store: Store, coverage: Coverage, advice: Advice) -> list[Faul
 
 
 def proof_problems(store: Store, archiver: ArchiverRecord | None) -> tuple[Proof | None, list[str]]:
-    """Return the last proof, and why it has failed or a scheduled one is not happening.
+    """Return the last restore test, and any problems with its result or schedule.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -258,7 +258,7 @@ def await_coverage(store: Store, link: Link, info: Mapping[str, str], seconds: f
 
 
 def count_archivers(link: Link) -> int:
-    """Return how many archivers, of any stores, follow a server or else its replicas."""
+    """Count the backup processes attached to a server or, if there are none, its replicas."""
     return len(_acknowledged(link))
 
 
@@ -281,7 +281,8 @@ def stored_offset(info: Mapping[str, str]) -> int | None:
 def await_stored(link: Link, offset: int, seconds: float) -> int | None:
     """Wait until an archiver of the server or its replicas acknowledges `offset`.
 
-    Return the last acknowledged offset, which is lower after a timeout; None: there is no archiver.
+    Return the last acknowledged offset, which is lower than `offset` after a timeout, or None if no
+    archiver is connected.
     """
     deadline = time.monotonic() + seconds
     while True:

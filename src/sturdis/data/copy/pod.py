@@ -15,7 +15,7 @@ CHUNK_SECONDS = 120.0
 
 
 class PodFiles:
-    """A `copy.folder.Files` for a container with `wc` and `dd`, as Redis' images have."""
+    """Implements `copy.folder.Files` using the `wc` and `dd` tools in the Redis image."""
 
     def __init__(self, container: Container) -> None:
         self._container = container
@@ -32,7 +32,7 @@ class PodFiles:
         """Yield a file's content in chunks, up to its current size.
 
         Raises:
-            ClusterError: As for `size`; fewer bytes arrived.
+            ClusterError: Exec is denied, the file is unreadable, or the read was incomplete.
         """
         size = self.size(path)
         for start in range(0, size, CHUNK):

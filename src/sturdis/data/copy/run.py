@@ -26,10 +26,10 @@ def copy(
     The copy has every write that was acknowledged before the call.
 
     Args:
-        folder: The destination, which is empty or does not exist.
-        target: An address, or a deployment in a cluster; None finds the running `up`.
-        tell: Called with the progress.
-        spec: The spec of a deployment in a cluster; None uses `load_spec()`.
+        folder: The destination directory, which must be empty or not exist.
+        target: An address, a Kubernetes deployment, or None for the local server.
+        tell: Called with progress updates.
+        spec: The Kubernetes deployment's config. Defaults to `load_spec()`.
 
     Raises:
         UsageError: The address is invalid.

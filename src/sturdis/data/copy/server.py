@@ -141,7 +141,7 @@ class CopySource:
         self._commands = commands
 
     def origin(self) -> AofLocation:
-        """Ask the server for the location of its AOF, and for its release.
+        """Query the server for its version and the location of its AOF.
 
         Raises:
             TargetError: `target.no_aof`, `target.not_allowed`; it cannot be reached.

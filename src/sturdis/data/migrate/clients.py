@@ -15,7 +15,7 @@ WAIT_SECONDS = 600.0
 
 
 class LeavingClients:
-    """Clients that their owners stop and reconfigure. They are waited for, never disconnected.
+    """Waits for the user to stop and reconfigure clients, without disconnecting them.
 
     Args:
         seconds: How long to wait for them to disconnect.

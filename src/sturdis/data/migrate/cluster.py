@@ -1,7 +1,8 @@
 """Connects to both servers of a migration inside a Kubernetes cluster.
 
-The old server is behind a Service, and the new one is a spec's deployment. Sturdis reaches both
-through port forwards. They replicate directly, by DNS names that survive a pod's replacement.
+The old server is behind a Service, and the new one is deployed from a config file. Sturdis connects
+to both through port forwards. They replicate directly, using DNS names that stay valid when a pod
+is replaced.
 """
 
 import re
@@ -40,12 +41,12 @@ def reached(
 
     Args:
         source: The address that clients in the cluster use, with credentials.
-        target: The cluster, and the namespace of the deployment that is moved to.
-        spec: The spec of that deployment.
-        forwards: Whether the clients' Service shall lead to it.
+        target: The cluster and namespace of the target deployment.
+        spec: The target deployment's config.
+        forwards: Whether to point the clients' Service at the new server.
 
     Raises:
-        ClusterError: One of them is not found or not reached, or the Service cannot lead there.
+        ClusterError: A server is missing or unreachable, or the Service cannot be redirected.
     """
     with connect(target, spec) as (cluster, deployed), ExitStack() as stack:
         old_pod = OldServer(cluster, source, deployed.namespace)
@@ -66,7 +67,7 @@ def reached(
             place = ClusterPlace(
                 cluster, deployed, old_pod, old, new, forwards=forwards, pod=master.pod
             )
-            if source.tls is not None:  # redis-py has no TLS over a local socket; as `verify` does
+            if source.tls is not None:  # as in `verify`: redis-py has no TLS on Unix sockets
                 plain = stack.enter_context(PortForward(cluster, master.pod, REDIS_PORT))
                 place.job_address = replace(new.address, tls=None, path=plain.path)
             try:
@@ -98,7 +99,7 @@ def _in_cluster(do: str, place: ClusterPlace) -> str:
 
 
 def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
-    """Refuse a target that is the old server itself, or lacks the TLS that clients use.
+    """Check that the target is not the old server, and has TLS if clients use it.
 
     Raises:
         MigrateError: `migrate.not_suited`.
@@ -127,7 +128,7 @@ def _refuse_unfit(old_pod: OldServer, spec: Spec, source: Address) -> None:
 
 
 def _port(source: Address) -> int:
-    """Return the new server's port: with TLS if the old one uses that."""
+    """Return the new server's TLS port if the old server uses TLS, else its plain port."""
     return REDIS_PORT if source.tls is None else TLS_PORT
 
 
@@ -139,7 +140,7 @@ def _old_server(old_pod: OldServer, source: Address, socket: PortForward) -> Mov
 
 
 def _sentinels(cluster: Cluster, spec: Spec, login: Address, stack: ExitStack) -> SentinelGroup:
-    """Return the sentinels of a deployment, through ports that are forwarded until `stack` ends."""
+    """Return a deployment's Sentinels, forwarding their ports until `stack` is closed."""
     addresses = {}
     for number in metadata.pod_numbers(spec):
         pod = objects.place(spec, number).pod
@@ -156,7 +157,7 @@ def _new_server(  # noqa: PLR0917  one caller
     source: Address,
     socket: PortForward,
 ) -> MovingServer:
-    """Connect to the master of a deployment, as the user sturdis if it has passwords."""
+    """Connect to a deployment's master, as the `sturdis` user if it requires a password."""
     pod = kubernetes_pod.find_pod(cluster, place)
     login = kubernetes_pod.login(cluster, spec, password)
     if isinstance(login, ClusterError):

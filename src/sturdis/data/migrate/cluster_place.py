@@ -1,4 +1,4 @@
-"""A migration's changes in Kubernetes: the clients' Service, and one for the old server."""
+"""Manages the Kubernetes Services for clients and the old server during a migration."""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,7 +30,7 @@ READY_SECONDS = 60.0
 """Seconds to wait for a synced pod to become ready. Most Services route only to ready pods."""
 
 QUIET_SECONDS = 1.5
-"""Seconds without clients after which none is expected back. BullMQ reconnects after one."""
+"""How long to wait for clients to reconnect. BullMQ reconnects after one second."""
 
 CUT_SECONDS = 30.0
 """Maximum seconds spent disconnecting clients that keep returning, while writes are paused."""
@@ -45,16 +45,16 @@ POLL_SECONDS = 0.1
 
 
 class ClusterPlace(Place):
-    """Both servers of a move in a cluster, and what the move changes there.
+    """The servers and Services involved in a migration within Kubernetes.
 
     Args:
-        cluster: The cluster.
-        spec: The deployment that is moved to.
-        found: The old server.
-        old: A connection to it.
-        new: A connection to the deployment's server.
-        forwards: Whether the clients' Service shall lead to the new server.
-        pod: The pod of the deployment's master; None for its first pod.
+        cluster: The Kubernetes cluster.
+        spec: The target deployment's config.
+        found: The old server's pod and Services.
+        old: A connection to the old server.
+        new: A connection to the new server.
+        forwards: Whether to point the clients' Service at the new server.
+        pod: The pod of the deployment's master. Defaults to its first pod.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class ClusterPlace(Place):
         """Return the pod selector that routes clients to the deployment's master.
 
         Raises:
-            MigrateError: `migrate.clients`: clients are to be forwarded, and there are none.
+            MigrateError: `migrate.clients` if forwarding, and no Service points to the master.
         """
         if not metadata.is_replicated(spec):
             return metadata.selector(spec)
@@ -190,7 +190,7 @@ class ClusterPlace(Place):
             )
 
     def is_settled(self, goal: Goal) -> bool:
-        """Return whether nothing is left to change in the cluster once the servers are moved."""
+        """Return whether the Kubernetes Services are already in the desired state."""
         service, keeper = self._old_pod.look()
         if goal is not Goal.MOVE:
             return keeper is None
@@ -209,7 +209,7 @@ class ClusterPlace(Place):
             yield "delete", f"{keeper}"
 
     def refuse_unallowed(self, goal: Goal) -> None:
-        """Refuse if the user lacks the RBAC permissions for these changes.
+        """Check that the user has the RBAC permissions for the planned changes.
 
         Raises:
             ClusterError: `cluster.forbidden`.
@@ -281,7 +281,7 @@ class ClusterPlace(Place):
 
 
 def disconnect_until_gone(server: MovingServer) -> Sequence[str]:
-    """Disconnect clients until none returns, and return the addresses of any that still do.
+    """Disconnect clients repeatedly, and return the addresses that keep reconnecting.
 
     Clients return until their node has applied the change of the Service. Their writes stay paused
     until then, because BullMQ does not resend a flow that was rejected with READONLY.

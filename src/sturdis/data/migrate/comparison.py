@@ -81,7 +81,7 @@ def _digest(writes: Iterable[Command]) -> tuple[bytes, frozenset[int]]:
     for name, *words in writes:
         if size := WORDS_OF_ELEMENT.get(str(name)):
             elements = zip(*(words[1 + at :: size] for at in range(size)), strict=True)
-            if name == "ZADD":  # releases print the same score differently
+            if name == "ZADD":  # score formatting varies between versions
                 unordered.update(hash((float(score), member)) for score, member in elements)
             else:
                 unordered.update(map(hash, elements))

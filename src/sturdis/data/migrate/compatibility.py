@@ -1,4 +1,4 @@
-"""Whether one server can hold the data of another, and what to do if it cannot."""
+"""Checks whether one server can hold another server's data, and suggests fixes."""
 
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -21,7 +21,7 @@ MODULE_OF_TYPE = {
     "TopK-TYPE": "bf",
     "vectorset": "vectorset",
 }
-"""The modules that come with Redis 8, by the types of their keys."""
+"""Maps each key type to the bundled Redis 8 module that provides it."""
 
 POD_MODULES = "Sturdis pods do not load the modules that are bundled with the Redis 8 image"
 """Added to messages about a module that a pod lacks; docs/decisions/migrate.md#modules."""
@@ -42,7 +42,7 @@ class Inventory(Struct, frozen=True):
     fields_expire: bool | None = None
     """Whether any hash field has an expiry; None if that was not checked."""
     has_expiry_encoding: bool = False
-    """Whether hashes are encoded for expiring fields, as Redis keeps them after the last expiry."""
+    """Whether any hash uses the field-expiry encoding, which outlasts the expiring fields."""
     idempotent_streams: int = 0
     """Streams that remember message IDs of their producers (XADD IDMP, Redis 8.6)."""
     expiring_hash: str = ""
@@ -64,7 +64,7 @@ class Transfer(Struct, frozen=True):
 
 
 def combined_advice(remedies: Iterable[str]) -> str:
-    """Return several remedies as the `do` text of one error, each starting on a new line."""
+    """Join several suggested fixes into one error hint, each on its own line."""
     return "\nAlso ".join(remedies)
 
 
@@ -151,7 +151,7 @@ def warnings(transfer: Transfer) -> Iterator[str]:
 
 
 def why_copied(sender: Observed, receiver: Observed) -> str:
-    """Return why a server cannot replicate another; empty: it can."""
+    """Return why replication is impossible, or an empty string if it is possible."""
     if observed.can_load(receiver, sender):
         return ""
     if servers.is_dragonfly(sender.info):

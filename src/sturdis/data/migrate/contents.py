@@ -19,7 +19,7 @@ AT_ONCE = 200
 """Maximum queues per script call, since a script blocks all clients."""
 
 ENDS = 1_000
-"""Number of job ids from each end of a state that go into its digest, besides the count."""
+"""Number of job IDs to hash from the head and from the tail of each job list."""
 
 DIGEST = """
 local found = {}
@@ -51,7 +51,7 @@ def find_queues(link: Link) -> tuple[QueueSnapshot, ...]:
     """Return a snapshot of each queue in all databases.
 
     Raises:
-        RefusedError: The user may not run a command; so do the other functions here.
+        RefusedError: A command was denied. The other functions in this module also raise this.
     """
     search = search_queues(link, one_node=True)
     if not search.coverage.is_complete:
@@ -73,7 +73,7 @@ class Question(NamedTuple):
 
 
 def questions(queues: Sequence[Queue]) -> tuple[Question, ...]:
-    """Prepare the commands for `difference` in advance: that is slow for thousands of queues."""
+    """Build the commands for `difference` up front, as this is slow with many queues."""
     prepared = []
     for db, batch in _grouped(queues):
         keys = [queue.key(state.part) for queue in batch for state in STATES]
@@ -145,7 +145,7 @@ def _first_difference(
 
 
 def lasting_keys(fields: Mapping[str, str]) -> Mapping[str, int]:
-    """Return by database how many keys never expire, from the fields of INFO."""
+    """Return the number of keys without a TTL in each database, based on INFO."""
     databases = {name: replies.parts(text) for name, text in fields.items() if name[:2] == "db"}
     sizes = {
         name: replies.number(parts, "keys") - replies.number(parts, "expires")
@@ -178,7 +178,7 @@ def added(link: Link, queues: Sequence[Queue]) -> int:
 
 
 def raise_ids(link: Link, queues: Sequence[Queue]) -> None:
-    """Raise the counters of job ids, so that the next ones differ from the other server's."""
+    """Advance the job ID counters so that new IDs cannot clash with the other server's."""
     for db, batch in _grouped(queues):
         with keyspace.selected(link, db):
             keys = [queue.key("id") for queue in batch]

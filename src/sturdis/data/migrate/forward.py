@@ -18,19 +18,18 @@ from sturdis.errors import MigrateError, SturdisError
 from sturdis.model.address import Address
 
 CHUNK = 1 << 16
-"""Bytes that are read at once."""
+"""Maximum number of bytes per socket read."""
 
 GRACE_SECONDS = 0.5
 """How long clients have to read their last replies when the forwarding ends."""
 
 WAITING = 512
-"""The listen backlog."""
 
 Result = TypeVar("Result")
 
 
 class Relay(AbstractContextManager["Relay"]):
-    """A TCP proxy that holds accepted connections until `send_to` names their destination.
+    """A TCP proxy that holds accepted connections until `send_to` sets their destination.
 
     Args:
         hosts: Addresses of this machine to listen on.
@@ -60,7 +59,7 @@ class Relay(AbstractContextManager["Relay"]):
         return len(self._clients)
 
     def send_to(self, address: Address) -> None:
-        """Forward all connections from now on, those that wait too."""
+        """Forward all pending and future connections to `address`."""
         self._destination = address
         self._loop.call_soon_threadsafe(self._has_destination.set)
 
@@ -89,7 +88,7 @@ class Relay(AbstractContextManager["Relay"]):
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        """Forward for one client until one side has ended."""
+        """Proxy a client connection until it is closed."""
         connection = client.get_extra_info("socket")
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         self._clients.add(client)
@@ -153,7 +152,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
         """Accept connections at the old address, and let them wait.
 
         Raises:
-            MigrateError: `migrate.clients`: it cannot be listened on.
+            MigrateError: `migrate.clients` if the address cannot be bound.
         """
         note = leader.look().note
         if self._relay is not None or note is None:
@@ -187,7 +186,7 @@ class ForwardedClients(AbstractContextManager["ForwardedClients"]):
 
 
 def refuse_unlike(source: MovingServer, target: MovingServer) -> None:
-    """Refuse to forward clients that the new server would not admit.
+    """Check that forwarded clients could connect and authenticate to the new server.
 
     Raises:
         MigrateError: `migrate.clients`.

@@ -1,7 +1,7 @@
 """Carries out the steps of a migration on the old and the new server.
 
-The leader is the current master, and the follower replicates it. A closed server has been made
-read-only. The marker, or note, is the key `sturdis:migrate`, which holds the migration's state.
+The leader is the current master, and the follower is its replica. Closing a server makes it
+read-only. The migration's state is stored in a marker key, `sturdis:migrate`.
 """
 
 import time
@@ -35,10 +35,10 @@ GRACE_SECONDS = 0.5
 """Default time for clients to read their last replies before they are disconnected."""
 
 HOLD_SECONDS = 10.0
-"""Timeout of the write pause, so that it ends by itself if this program is killed."""
+"""Timeout for the write pause, so that it expires if this process is killed."""
 
 SILENT_SECONDS = 60.0
-"""Timeout without progress, as long as no client is paused.
+"""How long to wait for progress while clients are not paused.
 
 The target is unresponsive while it resolves the source's name, where one lost DNS query takes 5 s.
 The source is unresponsive while it forks.
@@ -51,7 +51,7 @@ REST_SECONDS = 5.0
 """Seconds to wait for the last writes to reach the replica."""
 
 RECHECK_SECONDS = 1.0
-"""Longest time, while writes wait, for comparing the keys that changed during the comparison."""
+"""Time limit for rechecking mismatched keys while writes are paused."""
 
 POLL_SECONDS = 0.1
 
@@ -109,16 +109,16 @@ class Handover:
         self.replicas = 0
         """How many replicas of the new server must have all data."""
         self.paused = 0.0
-        """Seconds for which writes waited."""
+        """How long writes were paused, in seconds."""
         self.forgetful: tuple[MovingServer, ...] = ()
-        """Servers that forget their role when they are restarted."""
+        """Servers whose replication role will not survive a restart."""
         self.astray: tuple[str, ...] = ()
         """Addresses of clients that are still connected to the former master."""
         self.still_open = False
-        """Whether the server that clients have left cannot refuse writes."""
+        """Whether the former master could not be made read-only."""
 
     def look(self) -> Pair:
-        """Return both servers as they are now."""
+        """Return the current state of both servers."""
         with self._reply_timeouts():
             source, target = (server.look() for server in self._servers.values())
         can_load = not self._copies
@@ -160,7 +160,7 @@ class Handover:
             acts[step.act](step.on)
 
     def end(self) -> None:
-        """Clean up: release paused clients to their old server, and re-enable Sentinel failover.
+        """Resume paused clients on their original server, and re-enable Sentinel failover.
 
         That server accepts writes again, unless the other one may already have been promoted.
         """
@@ -190,7 +190,7 @@ class Handover:
             leader.move_back()
 
     def _both(self, side: Side) -> tuple[MovingServer, MovingServer]:
-        """Return the server that `side` names (source or target), and then the other server."""
+        """Return both servers, starting with the one on the given side."""
         return self._servers[side], self._servers[side.other]
 
     def _with_job_count(self, pair: Pair) -> Pair:
@@ -228,7 +228,7 @@ class Handover:
         server.write_note(_current_note(other, copying=True, is_left=False))
 
     def _await_data(self, side: Side) -> None:
-        """Return when the follower has received all data.
+        """Wait until the replica has completed its initial sync.
 
         On a MigrateError, stop the follower's replication and re-raise. Otherwise it would keep
         asking for full syncs, and each may make the leader fork.
@@ -280,7 +280,7 @@ class Handover:
             self._await_departure(leader)
             self._await_departure(follower)  # Writes there would be overwritten by the copy.
             self._paused_side, self._paused_at = side, time.monotonic()
-            return  # clients have left, and keys are copied when the leader is closed
+            return  # clients are gone, and keys are copied once the master is read-only
         _require_complete(follower, leader)
         self._paused_side = side
         with self._reply_timeouts():  # Re-enter for the shorter timeout, now that clients wait.
@@ -300,7 +300,7 @@ class Handover:
             raise _different(leader, follower, differs)
 
     def _suspects(self) -> Sequence[comparison.Key]:
-        """In a rollback between releases, compare all values and return the keys that differ."""
+        """Return the keys whose values differ, if the servers run different versions."""
         old, new = self._both(Side.SOURCE)
         if old.look().release == new.look().release:
             return ()
@@ -309,7 +309,7 @@ class Handover:
         )
 
     def _await_departure(self, server: MovingServer) -> None:
-        """Return when a server has no clients; during a copy they cannot be held or forwarded."""
+        """Wait for all clients to disconnect, since a copy cannot pause or forward them."""
         clients = self._clients
         if not isinstance(clients, LeavingClients):
             clients = LeavingClients(WAIT_SECONDS, self._tell)
@@ -327,11 +327,11 @@ class Handover:
 
     def _close(self, side: Side) -> None:
         self._may_reopen = self._paused_side is side
-        self._added = None  # it may have got jobs until now
+        self._added = None  # recount, as jobs may have been added since
         self._servers[side].close()
 
     def _promote(self, side: Side) -> None:
-        """Promote a server once it has the last write of the other, which is closed."""
+        """Promote a server once it has caught up with the read-only former master."""
         server, other = self._both(side)
         observation, closed = server.look(), other.look()
         # A closed Redis 6.2 has dropped its replicas, so it no longer reports a Dragonfly's offset.
@@ -342,9 +342,9 @@ class Handover:
         server.promote()
 
     def _copy(self, side: Side) -> None:
-        """Copy all keys and functions from a closed server, and compare the jobs of both."""
+        """Copy all keys and functions from the former master, then verify that the jobs match."""
         server, closed = self._both(side)
-        if closed.look().is_master:  # clients may have come back to it
+        if closed.look().is_master:  # clients may have reconnected
             self._await_departure(closed)
         functions.copy(closed.link, server.link)
         total = sum(contents.keys(closed.link).values())
@@ -369,7 +369,7 @@ class Handover:
         server.write_note(_current_note(server, copying=False))
 
     def _settle(self, side: Side) -> None:
-        """Raise the new master's job id counters, and mark it as the writer in its marker."""
+        """Advance the new master's job ID counters, and record the switch in its marker."""
         server, other = self._both(side)
         self._added = None
         note = _current_note(server)
@@ -389,7 +389,7 @@ class Handover:
         server.write_note(replace(note, is_left=False))
 
     def _release(self, side: Side) -> None:
-        """Send clients to a server; those of the other one must connect again."""
+        """Route clients to the given server, and force existing clients to reconnect."""
         server, other = self._both(side)
         other.renew_pause()  # Redirecting the clients can be slow.
         self._clients.send_to(server)
@@ -439,7 +439,9 @@ def _current_note(server: MovingServer, **changes: Any) -> Note:
 
 
 def _require_complete(follower: MovingServer, leader: MovingServer) -> None:
-    """Refuse a follower that was promoted or has dropped writes; in the latter case detach it.
+    """Raise an error if the replica was promoted or has dropped writes.
+
+    A replica that has dropped writes is also detached from its master.
 
     Raises:
         MigrateError: `migrate.not_synced`, `migrate.differs`.

@@ -1,4 +1,4 @@
-"""Scans a server for data that another release or product may be unable to hold."""
+"""Scans a server for data that another version or product may not support."""
 
 import re
 from collections import Counter
@@ -14,7 +14,9 @@ from sturdis.model.replies import ErrorReply, count, text, texts
 from sturdis.text.units import printable
 
 FIRST_WITH_MORE = (7, 4)
-"""First Redis with more than the six classic types: expiring fields, later vector sets, arrays."""
+"""The first Redis version that goes beyond the six classic data types.
+
+It added expiring hash fields, and later versions added vector sets and arrays."""
 
 QUIET_KEYS = 20_000
 """Number of keys to scan before progress messages begin."""
@@ -22,11 +24,11 @@ QUIET_KEYS = 20_000
 REPLICATED_AS_OLDER = frozenset(
     {"blmpop", "bzmpop", "delex", "delifeq", "hgetdel", "lmpop", "zmpop"}
 )
-"""Commands that reach a replica as DEL, HDEL, LPOP and the like, which every release knows."""
+"""Commands that replicate as DEL, HDEL, LPOP or similar, which all versions support."""
 
 
 def modules(link: Link) -> Mapping[str, int]:
-    """Return the version of each loaded module, by INFO: providers often deny MODULE LIST."""
+    """Read module versions from INFO, because providers often block MODULE LIST."""
     lines = re.findall(r"(?m)^module:(\S+)", text(link.call("INFO", "modules")))
     return {module["name"]: replies.number(module, "ver") for module in map(replies.parts, lines)}
 
@@ -38,7 +40,7 @@ def take(link: Link, seen: Observed, tell: Callable[[str], None] = lambda _text:
         RefusedError: The user may not run a command.
     """
     is_dragonfly = servers.is_dragonfly(seen.info)
-    # Dragonfly's INFO does not count such hashes, and Redis' counts them still after HPERSIST.
+    # Dragonfly's INFO omits hashes with expiring fields, and Redis counts them even after HPERSIST.
     may_expire = is_dragonfly or replies.fields_expire(seen.info)
     is_new = seen.release.product == "redis" and seen.release.version >= FIRST_WITH_MORE
     if not (is_new or may_expire or seen.modules.keys() - {"lua"}):
@@ -103,7 +105,7 @@ def _count_idempotent(link: Link, streams: Sequence[bytes]) -> int:
 
 
 def unknown_writes(link: Link, other: Link) -> dict[str, int]:
-    """Return the call counts of write commands run on `link` that `other` does not know.
+    """Return call counts for this server's write commands that `other` does not support.
 
     Empty if either denies INFO or COMMAND.
     """

@@ -10,7 +10,7 @@ from sturdis.model import replies, servers
 from sturdis.model.servers import FIELDS_EXPIRE, Release
 
 NOWHERE = ("127.0.0.1", 0)
-"""The REPLICAOF address that "closes" a server: makes it read-only while it keeps its data.
+"""A dummy REPLICAOF address that makes a server read-only without deleting its data.
 
 Nothing can listen on port 0, so no sync ever happens; docs/decisions/migrate.md#closed-servers.
 """
@@ -21,7 +21,7 @@ BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 
 BUNDLED_MODULES = frozenset({"ReJSON", "bf", "search", "timeseries"})
 BUNDLED_SINCE = 80_000
-"""The modules of Redis 8, and their first version there. Unused, they add nothing to an RDB."""
+"""The first module version bundled with Redis 8. Unused bundled modules write no RDB data."""
 
 MOST_OF_BACKLOG = 0.75
 """Share of the backlog within which a partial resync is expected to work.
@@ -31,12 +31,12 @@ The rest is headroom for writes that arrive before the replica has connected.
 
 
 class Observed(Struct, frozen=True):
-    """A server at one moment."""
+    """A snapshot of a server's state."""
 
     place: tuple[str, int]
     """The host and port at which the other server of the migration reaches this one."""
     usual_place: tuple[str, int]
-    """Its host and port before the relay of `--forward` took that port over."""
+    """The server's original host and port, before `--forward` took over the port."""
     info: Mapping[str, str]
     """The fields of INFO."""
     note: Note | None = None
@@ -44,19 +44,19 @@ class Observed(Struct, frozen=True):
     added: int = 0
     """How many jobs were ever added to its queues, if that was counted."""
     is_pod: bool = False
-    """Whether it runs in a cluster, which may restart it at any time."""
+    """Whether the server runs in Kubernetes, and so may be restarted at any time."""
     modules: Mapping[str, int] = {}
     """The version of each loaded module."""
     has_search_data: bool = False
     """Whether its search module may have indexes, which are stored outside of keys."""
     has_expiry_encoding: bool = False
-    """Whether hashes were found that are encoded for expiring fields."""
+    """Whether any hash uses the encoding for expiring fields."""
     is_watched: bool = False
     """Whether it is the new server and is monitored by known sentinels."""
     emulates_cluster: bool = False
-    """Whether it reports cluster mode, and yet is one server with all keys."""
+    """Whether this is a standalone server that only emulates cluster mode."""
     trial_keys: int = 0
-    """How many keys the trial job of a killed run has left; only counted on a small server."""
+    """Number of test job keys left by a killed run. Only counted on a nearly empty server."""
 
     @property
     def is_cluster_node(self) -> bool:
@@ -65,7 +65,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def is_master(self) -> bool:
-        """Whether it replicates no server, and so accepts writes."""
+        """Whether the server is a master, and so accepts writes."""
         return self.info.get("role") == "master"
 
     @property
@@ -90,7 +90,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def key_counts(self) -> Mapping[int, int]:
-        """The number of keys of each database that has some."""
+        """The number of keys in each non-empty database."""
         # Redis 8 also has fields such as db0_distrib_strings_sizes; Dragonfly lists an empty db0
         counts = {
             int(name[2:]): replies.number(replies.parts(text), "keys")
@@ -101,7 +101,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def highest_database(self) -> int:
-        """The number of the last database with keys."""
+        """The index of the highest non-empty database."""
         return max(self.key_counts, default=0)
 
     @property
@@ -114,7 +114,7 @@ class Observed(Struct, frozen=True):
 
     @property
     def is_empty(self) -> bool:
-        """Whether it has no functions, and no keys except those of `migrate` itself."""
+        """Whether the server has no functions or keys, ignoring keys created by `migrate`."""
         own_keys = self.trial_keys if self.note is None else 1
         return not self.has_functions and self.key_counts in ({}, {0: own_keys})
 
@@ -135,7 +135,7 @@ class Observed(Struct, frozen=True):
         return tuple(replies.parts(self.info.get(f"slave{at}", "")) for at in range(count))
 
     def count_replicas_at(self, offset: int) -> int:
-        """Count the replicas that have acknowledged `offset`, except archivers (port 0)."""
+        """Count replicas that have acknowledged `offset`, excluding backup processes (port 0)."""
         return sum(
             replica.get("state") == "online"
             and replica.get("port") != "0"
@@ -156,12 +156,12 @@ class Observed(Struct, frozen=True):
 
 
 def standing(server: Observed, other: Observed, *, may_follow: bool = True) -> Standing:
-    """Return a server's role and options in the migration, relative to the other server.
+    """Determine a server's role and capabilities relative to the other server.
 
     Args:
-        server: The server.
-        other: The other one.
-        may_follow: Whether either may replicate the other, as far as their releases allow it.
+        server: The server to evaluate.
+        other: The other server in the migration.
+        may_follow: Whether to allow replication if the versions are compatible.
     """
     role = role_of(server, other)
     return Standing(
@@ -193,7 +193,7 @@ def can_load(server: Observed, other: Observed) -> bool:
 
 
 def lacking_modules(server: Observed, other: Observed) -> list[str]:
-    """Return the other's modules that a server lacks, and that may write to every RDB.
+    """Return the modules that `server` is missing and may need to load an RDB from `other`.
 
     A replica exits when it finds data of a module that it does not have.
     """
@@ -271,7 +271,7 @@ def can_resume(server: Observed, other: Observed) -> bool:
 
 
 def can_replace(server: Observed, other: Observed) -> bool:
-    """Return whether a server holds only a stale copy, and has memory to load the new one too."""
+    """Return whether a server holds only stale data and has enough memory for a resync."""
     limit = replies.number(server.info, "maxmemory")
     room = limit or replies.number(server.info, "total_system_memory")
     needed = sum(replies.number(side.info, "used_memory") for side in (server, other))

@@ -16,7 +16,7 @@ from sturdis.model.manifests import POD, Manifest, Ref
 
 
 class OldServer:
-    """The pod that a Service leads clients to, or led them to before the move.
+    """The pod that the clients' Service pointed to before the migration.
 
     Raises:
         ClusterError: There is no such Service or pod, or it may not be read.

@@ -1,4 +1,4 @@
-"""The environment of a migration: both servers, and hooks for changes outside of them."""
+"""Defines the migration environment, with hooks for changes outside the two servers."""
 
 from collections.abc import Iterable
 
@@ -12,30 +12,30 @@ class Place:
     """A migration between two plain addresses. `ClusterPlace` adds the changes in Kubernetes.
 
     Args:
-        old: The server that is moved.
-        new: The server that it is moved to.
+        old: The server to migrate from.
+        new: The server to migrate to.
     """
 
     commands: Commands = PLAIN
     """Builds suggested commands with the options that select this environment."""
     clients: Clients | None = None
-    """Switches clients between the servers; None if their owners reconfigure them."""
+    """Switches clients between the servers, or None if they are reconfigured manually."""
     warnings: tuple[str, ...] = ()
     pod: str = ""
-    """The old server's pod, as its Service may point at the new one; empty outside a cluster."""
+    """The old server's pod, or empty outside Kubernetes. Its Service may point elsewhere."""
 
     origins: tuple[str, str] = ("", "")
     """Where the addresses of the old and the new server came from, for display."""
     to: tuple[str, ...] = ()
-    """Options that identify the new server even after a failover; empty if its address does."""
+    """CLI options that identify the new server after a failover, if its address is not enough."""
 
     def __init__(self, old: MovingServer, new: MovingServer) -> None:
         self.old, self.new = old, new
         self.job_address = new.address
-        """The address at which the trial job reaches the new server."""
+        """The address that the test job uses to connect to the new server."""
 
     def is_settled(self, _goal: Goal) -> bool:
-        """Return whether nothing is left to change once the servers are moved."""
+        """Return whether the environment is already in the desired state."""
         return True
 
     def changes(self, _goal: Goal) -> Iterable[tuple[str, str]]:
@@ -43,7 +43,7 @@ class Place:
         return ()
 
     def refuse_unallowed(self, goal: Goal) -> None:
-        """Refuse if the user may not make these changes."""
+        """Check that the user has permission to make the planned changes."""
 
     def begin(self, goal: Goal) -> None:
         """Make the changes that are needed before the handover."""

@@ -1,18 +1,20 @@
 """Decides the next step of a migration from the observed state of both servers.
 
-A migration keeps no state outside the servers: only their roles, and a marker key (the note) in the
-data of both. So after any crash, the next run can continue or roll back.
+All state is stored in the servers themselves, as their roles and a marker key on each. After a
+crash, the next run can therefore resume or roll back.
 
 At most one server accepts writes at any time. The current master is closed (made read-only) before
 the other is promoted, and clients are sent there only once its marker says so.
 
+Roles at each stage:
+
     source     target
-    primary    empty        not begun
-    primary    follower     the target receives all that is written
-    closed     follower     for a moment nobody accepts writes
-    closed     primary      moved; the way back is open
-    follower   primary      on the way back, and so on with the sides changed
-    primary    closed       taken back
+    primary    empty        not started
+    primary    follower     replicating to the target
+    closed     follower     switching; neither server accepts writes
+    closed     primary      migrated; rollback is still possible
+    follower   primary      rolling back (the same steps with the sides swapped)
+    primary    closed       rolled back
 
 If the target cannot load the source's RDB, keys are copied instead, once the source is closed.
 """
@@ -36,7 +38,7 @@ The old address is unsafe there: it may lead to the new server, with the only co
 """
 
 EMPTYING = "REPLICAOF NO ONE, FLUSHALL and FUNCTION FLUSH"
-"""The commands that empty a server. They stay in prose, so that nobody pastes them by accident."""
+"""The commands that empty a server, written as prose to prevent accidental pasting."""
 
 
 class Goal(Enum):
@@ -46,7 +48,7 @@ class Goal(Enum):
     ABORT = "abort"
     """Roll back: the source accepts writes again, and gets everything written since."""
     CONFIRM = "confirm"
-    """The move is final: there is no way back any more."""
+    """Finalize the migration, after which it cannot be rolled back."""
 
 
 class Side(Enum):
@@ -62,7 +64,7 @@ class Side(Enum):
 
     @property
     def server(self) -> str:
-        """What messages call the server."""
+        """The server's name in user-facing messages."""
         return "old server" if self is Side.SOURCE else "new server"
 
 
@@ -82,7 +84,7 @@ class Note(Struct, frozen=True):
     """The migration's id, the same on both servers."""
     source: str
     target: str
-    """The addresses, without logins."""
+    """The server addresses, without credentials."""
     begun: int
     """Unix time in seconds."""
     turn: int = 0
@@ -90,30 +92,31 @@ class Note(Struct, frozen=True):
     writer: Side = Side.SOURCE
     """The server that clients were sent to by the latest switch."""
     left: int = 0
-    """The other server's total of jobs ever added, at the time clients left it."""
+    """Total number of jobs added to the former master at the time of the switch."""
     closed_at: str = ""
     """Replication id and offset at which the other server was closed; empty if it was not."""
     copying: bool = False
-    """Whether keys are still being copied to the server that has this note."""
+    """Whether keys are still being copied to the server that holds this marker."""
     is_left: bool = False
-    """Marks a server as closed that cannot be made read-only, such as a managed one."""
+    """Whether clients have left a server that cannot be made read-only (e.g. a managed one)."""
     spare_port: int = 0
-    """Where the old server listens while its address is forwarded; 0: it is not."""
+    """The old server's temporary port during forwarding, or 0 if not forwarding."""
     settings: Mapping[str, str] = {}
-    """Settings of the target before the move."""
+    """The target's settings before the migration."""
     format: int = formats.FIRST
     failed_writes: int | None = None
-    """The other server's `unexpected_error_replies` when it was last known to be complete."""
+    """The other server's `unexpected_error_replies` count when its data was last known to be
+    intact."""
     unknown_writes: Mapping[str, int] = {}
-    """Call counts, at the switch, of the new server's write commands that the old one lacks."""
+    """Call counts at switchover for write commands that the old server does not support."""
 
     def command(self, option: str) -> str:
-        """Return the command that takes this move back or ends it: `--abort`, `--confirm`."""
+        """Return the command line to `--abort` or `--confirm` this migration."""
         return PLAIN.sturdis("migrate", "--from", self.source, "--to", self.target, option)
 
 
 class Standing(Struct, frozen=True):
-    """One server's role in the migration, and what it is able to do next."""
+    """A server's role and capabilities in the migration."""
 
     role: Role
     note: Note | None = None
@@ -126,9 +129,9 @@ class Standing(Struct, frozen=True):
     can_resume: bool = False
     """Whether it can follow the other server by a partial resync, which deletes nothing."""
     can_replace: bool = False
-    """Whether it holds only a stale, unmodified copy, and has the memory to load a new one too."""
+    """Whether the server holds only stale, unmodified data and has enough memory to resync."""
     is_open: bool = False
-    """Whether it still accepts writes though clients have left it, since it cannot refuse them."""
+    """Whether this former master still accepts writes because it cannot be made read-only."""
     added: int = 0
     """How many jobs were ever added to its queues."""
     may_overwrite: bool = False
@@ -136,7 +139,7 @@ class Standing(Struct, frozen=True):
 
 
 class Pair(Struct, frozen=True):
-    """Both servers at one moment, and what this run has done with their clients."""
+    """The current state of both servers and of the client switchover."""
 
     source: Standing
     target: Standing
@@ -146,7 +149,7 @@ class Pair(Struct, frozen=True):
     """The server to which this run has sent the clients, if any."""
 
     def of(self, side: Side) -> Standing:
-        """Return the server on a side."""
+        """Return the status of the server on the given side."""
         return self.source if side is Side.SOURCE else self.target
 
     @property
@@ -184,8 +187,8 @@ class Pair(Struct, frozen=True):
     def strays(self) -> int:
         """How many jobs were added to the former master after clients had left it.
 
-        That can happen if it restarted and forgot that it was closed. The result is 0 once it has
-        the current master's latest marker, since it has then been resynced.
+        This can happen if a restart made it writable again. The count is 0 once it has the current
+        master's latest marker, which means that it has been resynced.
         """
         note, old = self.of(self.writer).note, self.of(self.writer.other)
         if note is None or old.note is None or old.note.turn >= note.turn or not self.is_one_move:
@@ -210,14 +213,14 @@ class Act(Enum):
 
 
 class Step(Struct, frozen=True):
-    """One change of one server."""
+    """An action to perform on one of the servers."""
 
     act: Act
     on: Side
 
 
 def next_step(goal: Goal, seen: Pair) -> Step | None:
-    """Return the next step towards a goal; None: it is reached.
+    """Return the next step towards a goal, or None if the goal has been reached.
 
     Raises:
         MigrateError: `migrate.unclear`, `migrate.not_empty`, `migrate.not_moved` or
@@ -273,7 +276,7 @@ def _choose(pair: Pair, to: Side) -> Step | None:
 
 
 def _take_over(pair: Pair, to: Side) -> Step:
-    """Return the next step of a follower that is to accept writes."""
+    """Return the next step towards promoting a replica."""
     if not pair.of(to).is_synced:
         return Step(Act.SYNC, to)
     return Step(Act.CLOSE if pair.held else Act.HOLD, to.other)
@@ -296,12 +299,12 @@ def _finish(pair: Pair, to: Side) -> Step | None:
 
 
 def _follow(pair: Pair, to: Side) -> Step:
-    """Return the next step to get the data to `to`, refusing to delete data only it has."""
+    """Return the next step of the data transfer, or raise an error if it would lose data."""
     follower = pair.of(to)
     if to is Side.SOURCE and pair.target.note is None:
         raise _emptied() if pair.target.is_empty else _confirmed(pair)
     if pair.writer is to and not follower.can_resume:
-        return Step(Act.PROMOTE, to)  # clients have never left it
+        return Step(Act.PROMOTE, to)  # clients were never switched away
     reloads = follower.can_load or (follower.may_overwrite and to is Side.SOURCE)
     replaces = follower.can_replace and reloads and to is not pair.writer
     if not (follower.is_empty or follower.can_resume or replaces):

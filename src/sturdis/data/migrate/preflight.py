@@ -21,16 +21,16 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted, human_bytes, listed
 
 ROOM = 1.1
-"""Target memory required per byte used on the source, as other releases encode differently."""
+"""Required ratio of target memory to source usage, since encodings vary by version."""
 
 OLDEST_SOURCE = (6, 2, 0)
-"""First Redis that can pause writes alone (CLIENT PAUSE WRITE)."""
+"""The first Redis version that supports CLIENT PAUSE WRITE."""
 
 WATCHING = (
     "auth", "client", "command", "config", "function", "hello", "info", "null", "ping", "role",
     "slowlog",
 )  # fmt: skip
-"""Last commands that mark a connection as monitoring only: exporters, probes, redis-cli."""
+"""Commands that identify monitoring clients, such as exporters, probes and redis-cli."""
 
 BEGINNING = ("auth", "client", "hello", "info")
 """Handshake commands of client libraries.
@@ -50,7 +50,7 @@ WITHOUT_DATA = ("M", "S", "O")
 
 
 class Client(Struct, frozen=True):
-    """A client that may add or take jobs."""
+    """A connected client that may be a producer or worker."""
 
     address: str
     name: str
@@ -69,15 +69,15 @@ class Survey(Struct, frozen=True):
     watched: tuple[str, ...] = ()
     """Which of the servers a Sentinel watches: `source`, `target`."""
     saving: tuple[Mapping[str, str], Mapping[str, str]] = ({}, {})
-    """The settings `save` and `appendfsync` of source and target, where they may be read."""
+    """The `save` and `appendfsync` settings of the source and target, if readable."""
     unknown_users: tuple[str, ...] = ()
     """Users of the source that the target does not have."""
     libraries: Mapping[bytes, bytes] | Unseen = {}
-    """The functions of the source."""
+    """The function libraries loaded on the source."""
     inventory: Inventory = Inventory()
     """The scan of the source's keys; only taken before a migration begins."""
     replicas: tuple[int, int] = (0, 0)
-    """How many replicas of the target are up, and how many its sentinels know."""
+    """The target's online and total replica counts, according to Sentinel."""
     provider: Provider | None = None
     """The managed service that runs the target, if any."""
 
@@ -90,7 +90,7 @@ class Survey(Struct, frozen=True):
 
     @property
     def copies(self) -> bool:
-        """Whether keys are copied, not replicated: on request, or as the RDBs are incompatible."""
+        """Whether keys are copied, either on request or because the RDBs are incompatible."""
         return self.asked_to_copy or not observed.can_load(self.target, self.source)
 
     @property
@@ -105,11 +105,11 @@ class Survey(Struct, frozen=True):
 
 
 UNLISTED = "unknown"
-"""The address of a client that the server counts, but refuses to list."""
+"""Placeholder client address for servers that block CLIENT LIST."""
 
 
 def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
-    """Return the clients in the reply to CLIENT LIST that may add or take jobs."""
+    """Parse CLIENT LIST output, and return the possible producers and workers."""
     job_clients = []
     lines = listed_clients.splitlines()
     connections = [dict(word.partition("=")[::2] for word in line.split(" ")) for line in lines]
@@ -117,7 +117,7 @@ def clients(listed_clients: str, own_name: str) -> tuple[Client, ...]:
         _port(connection) for connection in connections if connection.get("name") == own_name
     }
     for fields in connections:
-        # Dragonfly names no last command. Its operator and its metrics use another port, or HTTP.
+        # Dragonfly omits the last command. Its operator and metrics use another port or HTTP.
         is_elsewhere = "cmd" not in fields and data_ports and _port(fields) not in data_ports
         if (
             fields.get("name") != own_name
@@ -148,7 +148,7 @@ def is_watched(listed_clients: str) -> bool:
 
 
 def refuse_unsuited(survey: Survey) -> None:
-    """Refuse a move that would fail, or leave less than there was.
+    """Reject a migration that would fail, lose data or reduce durability.
 
     Raises:
         MigrateError: `migrate.not_suited`, with all reasons.
@@ -178,7 +178,7 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
         )
     for name in survey.watched:
         if survey.asked_to_copy if name == "source" else target.is_watched:
-            continue  # its role stays, or its sentinels are suspended
+            continue  # its role is unchanged, or failover will be suspended
         by_sentinel = "pass one of its Sentinels to --to, so that failovers can be suspended"
         by_copy = "add --copy, which does not change the old server's role"
         yield (
@@ -213,7 +213,7 @@ def _objections(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield objections if the target evicts keys, is less durable, or is too small."""
+    """Yield a problem if the target evicts keys, is less durable, or is too small."""
     source, target, provider = survey.source.info, survey.target.info, survey.provider
     policy, limit = target.get("maxmemory_policy", ""), replies.number(target, "maxmemory")
     if policy not in {"noeviction", ""}:
@@ -251,7 +251,7 @@ def _lesser_target(survey: Survey) -> Iterator[tuple[str, str]]:
 
 
 def _saves_less(survey: Survey) -> Iterator[tuple[str, str]]:
-    """Yield objections if the target's persistence settings are weaker than the source's."""
+    """Yield a problem if the target's persistence settings are weaker than the source's."""
     before, after = survey.saving
     has_file = [server.info.get("aof_enabled") == "1" for server in (survey.source, survey.target)]
     if before.get("save") and after.get("save") == "" and not any(has_file):
@@ -354,7 +354,7 @@ def _target_warnings(survey: Survey) -> Iterator[str]:
 
 
 def connected(address: str, found: Sequence[Client]) -> MigrateError:
-    """Return the error that clients have not left the source in time."""
+    """Build the error for clients that did not disconnect in time."""
     if found[0].address == UNLISTED:
         return MigrateError(
             "migrate.clients",

@@ -8,7 +8,7 @@ from sturdis.data.migrate.server import MovingServer
 from sturdis.errors import MigrateError
 
 SILENT_SECONDS = 60.0
-"""Longest wait without progress."""
+"""Maximum time to wait without progress."""
 
 POLL_SECONDS = 0.1
 SENTINEL_POLL_SECONDS = 0.5

@@ -46,21 +46,21 @@ class MovePlan:
     is_done: bool
     """Whether there is nothing to do."""
     commands: Commands = PLAIN
-    """Commands that name the cluster, if both servers are in one."""
+    """Builds suggested commands, including the Kubernetes options if needed."""
     changes: tuple[tuple[str, str], ...] = ()
-    """What will be changed in the cluster: an action, and what it does."""
+    """The planned Kubernetes changes, as (action, description) pairs."""
     forwards: bool = False
     """Whether clients keep the old address."""
     pod: str = ""
     """The old server's pod; empty outside a cluster."""
     origins: tuple[str, str] = ("", "")
-    """Where the names of source and target came from."""
+    """Where the source and target addresses were specified."""
     master_name: str = ""
-    """The name by which sentinels know the target; empty: it has none."""
+    """The target's Sentinel master name, or empty if it does not use Sentinel."""
     to: tuple[str, ...] = ()
-    """Options that name the target also after a failover; empty: its address does."""
+    """CLI options that identify the target after a failover, if its address is not enough."""
     begins: bool = False
-    """Whether it is a new move, which first runs a BullMQ job on the target."""
+    """Whether this is a new migration, which starts with a test job on the target."""
 
 
 @dataclass(frozen=True)
@@ -71,17 +71,17 @@ class Moved:
     done: bool
     """Whether the plan was carried out."""
     paused: float = 0.0
-    """Seconds for which writes waited."""
+    """How long writes were paused, in seconds."""
     strays: int = 0
     """Number of jobs that were added to the former master after clients had left it."""
     forgetful: tuple[str, ...] = ()
-    """Servers that forget their role when they are restarted."""
+    """Servers whose replication role will not survive a restart."""
     still_open: bool = False
-    """Whether the server that clients have left cannot refuse writes."""
+    """Whether the former master could not be made read-only."""
     astray: tuple[str, ...] = ()
     """Addresses of clients that are still connected to the former master."""
     spare_port: int = 0
-    """Where the old server listens while its address is forwarded; 0: it is not."""
+    """The old server's temporary port during forwarding, or 0 if not forwarding."""
 
 
 def migrate(
@@ -98,30 +98,29 @@ def migrate(
     forwards: bool = False,
     spec: Spec | None = None,
 ) -> Moved:
-    """Move all data to another server, take a move back, or confirm it.
+    """Migrate all data to another server, or roll back or confirm a migration.
 
-    An interrupted run is completed by the next one, or taken back with `Goal.ABORT`.
+    Call this again to resume an interrupted migration, or pass `Goal.ABORT` to roll it back.
 
     Args:
-        source: The server that is moved; in a cluster, by the address that clients there use.
-        target: The server that it is moved to, or the cluster of a deployment; before a move it is
-            empty.
-        goal: Whether to move, abort or confirm.
-        agree: Called with the plan before anything is changed; returns whether to continue.
+        source: The old server. In Kubernetes, pass the address that clients use.
+        target: The new server or its Kubernetes cluster. It must be empty initially.
+        goal: Whether to migrate, abort or confirm.
+        agree: Called with the plan before anything is changed. Returns whether to continue.
         tell: Called with progress messages.
-        seconds: Longest wait until clients have left the server that they use.
-        clients_of: Switches clients between the servers; None if their owners do that.
-        grace: Seconds that clients have to read their last replies before they are cut off.
-        copies: Copy keys even if the target could replicate: for managed servers.
-        forwards: Whether the Service of clients in a cluster leads to the new server afterwards.
-        spec: The deployment in a cluster; None: `load_spec()`.
+        seconds: How long to wait for clients to disconnect.
+        clients_of: Switches clients between the servers, or None to switch them manually.
+        grace: Seconds that clients have to read pending replies before being disconnected.
+        copies: Copy keys even if replication is possible. Useful for managed servers.
+        forwards: Whether to point the clients' Kubernetes Service at the new server.
+        spec: The Kubernetes deployment's config. Defaults to `load_spec()`.
 
     Raises:
-        UsageError: An address is not valid.
-        TargetError: A server cannot be reached, or refuses a command.
-        AccessError: A server refuses the login.
-        ClusterError: A server in a cluster is not found, or a change there is refused.
-        MigrateError: The move was refused, or broken off; clients then stay where they were.
+        UsageError: An address is invalid.
+        TargetError: A server is unreachable or rejects a command.
+        AccessError: Authentication failed.
+        ClusterError: A server was not found in Kubernetes, or a change was rejected.
+        MigrateError: The migration was rejected or stopped, leaving clients where they were.
     """
     reached = (
         _in_cluster(source, target, spec, forwards=forwards)
@@ -145,7 +144,7 @@ def forward(
 ) -> None:
     """Move all data as `migrate` does, and forward clients from the old address to the new one.
 
-    It goes on until it is interrupted. Called again, it continues.
+    Runs until interrupted. Call it again to resume.
 
     Args:
         source: The server that is moved; it runs on this machine.
@@ -229,7 +228,7 @@ def _in_cluster(
     source: TargetRequest | str, target: ClusterRequest, spec: Spec | None, *, forwards: bool
 ) -> AbstractContextManager[Place]:
     """Connect to both servers in a cluster."""
-    from sturdis.data.migrate import cluster  # takes long to import
+    from sturdis.data.migrate import cluster  # slow import
 
     address = _located(source).address
     return cluster.reached(address, target, spec or load_spec(), forwards=forwards)
@@ -256,7 +255,7 @@ def _both(source: TargetRequest | str, target: TargetRequest | str) -> Iterator[
 
 
 def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
-    """Return the sentinels of the new server, with the login that was given for it."""
+    """Return the new server's Sentinels, using the same credentials as the server."""
     login = replace(target.address, path="", db=0, password_offered=True)
     addresses = (
         replace(login, host=address.host, port=address.port) for address in group.addresses
@@ -266,7 +265,7 @@ def _sentinels(target: ResolvedTarget, group: Sentinels) -> SentinelGroup:
 
 @contextmanager
 def _alone(place: Place) -> Iterator[None]:
-    """Refuse if another run moves one of the servers, and explain commands that they refuse.
+    """Reject concurrent migrations, and translate errors from denied commands.
 
     Raises:
         MigrateError: `migrate.running`.
@@ -287,7 +286,7 @@ def _alone(place: Place) -> Iterator[None]:
 
 
 def _old(target: ResolvedTarget, new: MovingServer) -> MovingServer:
-    """Connect to the old server, which listens elsewhere if its address was forwarded."""
+    """Connect to the old server, using its temporary port if its address is forwarded."""
     observation = new.look()
     try:
         old = MovingServer(enter(target).address)
@@ -319,16 +318,16 @@ def _located(request: TargetRequest | str) -> ResolvedTarget:
 def _planned(
     goal: Goal, place: Place, live: Handover, tell: Callable[[str], None], *, copies: bool = False
 ) -> MovePlan:
-    """Inspect both servers and return the plan; refuse one that would fail or lose jobs.
+    """Inspect both servers, run the preflight checks, and return the migration plan.
 
     Raises:
-        MigrateError: The first reason, or for a new move all.
+        MigrateError: The migration would fail or lose jobs.
     """
     old, new = place.old, place.new
     _take_inventory(goal, place, live.look(), tell)
     pair = live.look()
     note = pair.source.note
-    # After a failover the same move has another master.
+    # A failover can change the target's address during a migration.
     if note is not None and not (new.sentinels and pair.is_one_move and note.target != str(old)):
         _refuse_another_move(note, str(old), str(new))
     survey = _survey(old, new, asked_to_copy=copies)
@@ -364,7 +363,7 @@ def _planned(
 
 
 def _take_inventory(goal: Goal, place: Place, pair: Pair, tell: Callable[[str], None]) -> None:
-    """Scan the server whose data is yet to be sent: it decides between replicating and copying."""
+    """Scan the sending server's keys, to choose between replication and copying."""
     if goal is Goal.MOVE and pair.writer is Side.SOURCE and pair.target.role is Role.PRIMARY:
         place.old.take_inventory(tell)
     if goal is Goal.ABORT and pair.writer is Side.TARGET:

@@ -1,6 +1,6 @@
-"""The sentinels of the new server, which must not fail over while it replicates the old one.
+"""Suspends Sentinel failover while the new server replicates from the old one.
 
-docs/decisions/migrate.md#into-a-sentinel-deployment.
+See docs/decisions/migrate.md#into-a-sentinel-deployment.
 """
 
 from collections.abc import Mapping
@@ -23,7 +23,7 @@ Subtracting it restores the setting, so no state is lost if a run is killed.
 """
 
 HARMLESS_MS = 5_000
-"""How long a sentinel may have seen the master as a replica for failover to be safe to resume.
+"""Failover can safely resume if Sentinel has seen the master as a replica for at most this long.
 
 A sentinel polls the role every 10 s, and marks a master as down after 20 s as a replica. Within
 this limit it polls again in time.
@@ -36,10 +36,10 @@ class SentinelGroup:
 
     master_name: str
     addresses: Mapping[str, Address]
-    """Each sentinel's address with credentials, by its name in messages."""
+    """Maps each Sentinel's display name to its address, including credentials."""
 
     def require_control(self) -> None:
-        """Refuse unless each sentinel answers and may be configured; change nothing."""
+        """Check that every Sentinel is reachable and configurable, without changing anything."""
         for name in self.addresses:
             self._set(name, self._down_after(name))
 
@@ -72,7 +72,7 @@ class SentinelGroup:
         return any(replies.number(master, DOWN_AFTER) > SUSPENDED_MS for master in masters)
 
     def would_fail_over(self) -> bool:
-        """Return whether resuming would fail over, as the master was too long seen as replica."""
+        """Return whether a Sentinel has seen the master as a replica long enough to fail over."""
         masters = (sentinels.fields(reply) for reply in self._answers("MASTER"))
         return any(
             master.get("role-reported") == "slave"
@@ -81,7 +81,7 @@ class SentinelGroup:
         )
 
     def count_replicas(self) -> tuple[int, int]:
-        """Return how many replicas are up, and how many the sentinels know."""
+        """Return the online and total replica counts reported by Sentinel."""
         counts = [(0, 0)]
         for reply in self._answers("REPLICAS"):
             known = [sentinels.fields(entry) for entry in reply] if isinstance(reply, tuple) else []

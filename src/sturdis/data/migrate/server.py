@@ -1,4 +1,4 @@
-"""One of the two servers of a move, and the commands that change it."""
+"""Inspects and reconfigures the source or target server of a migration."""
 
 import socket
 import threading
@@ -32,7 +32,7 @@ NOTE_KEY = "sturdis:migrate"
 """Key of the migration marker, in database 0."""
 
 CLIENT_NAME = "sturdis-migrate"
-"""Name of our connections, by which a second run finds the first."""
+"""Connection name, used to detect concurrent migrations."""
 
 REST_SECONDS = 5.0
 """Seconds for which a finished run's connection may linger behind a port forward."""
@@ -40,28 +40,28 @@ REST_SECONDS = 5.0
 POLL_SECONDS = 0.2
 
 REJOIN_SECONDS = 60.0
-"""Longest wait until the replicas of a promoted server have connected again."""
+"""Maximum time to wait for replicas to reconnect after a promotion."""
 
 REJOIN_POLL_SECONDS = 0.01
 
 BACKLOG = 64 << 20
-"""The target's largest replication backlog in bytes, for a rollback: about 40,000 jobs."""
+"""Maximum replication backlog that the target keeps for a rollback (about 40,000 jobs)."""
 
 SETTINGS = {"repl-backlog-size": str(BACKLOG), "repl-backlog-ttl": "0"}
-"""Settings of the target for the time of a move."""
+"""Settings applied to the target for the duration of a migration."""
 
 KEEPS_OLD = {"repl-diskless-load": "swapdb"}
 """Makes a replica keep its data until a full sync has loaded completely."""
 
 SERVES = "replica-serve-stale-data"
-"""Whether a replica answers reads while it has no master, as a closed server must."""
+"""Lets a replica serve reads without a master, which the read-only former master needs."""
 
 RELAXED = "rdb-version-check"
 """A setting of Valkey 9 that lets it load the format of Redis 7.4 and 8.0."""
 
 
 class Route(Struct, frozen=True):
-    """How a server in a cluster is reached."""
+    """Connection details for a server in Kubernetes."""
 
     socket: str
     """Path of the local Unix socket that is forwarded to the server's pod."""
@@ -72,16 +72,16 @@ class Route(Struct, frozen=True):
 
 
 class MovingServer(AbstractContextManager["MovingServer"]):
-    """A connection to one of the servers, with the commands of a move.
+    """A connection to the source or target server of a migration.
 
     Args:
-        address: Its address; the other server must reach it there too, unless there is a route.
-        port: Its current port if the relay has taken over the usual one; otherwise 0.
-        route: How it is reached in a cluster; None: it is not in one.
+        address: The server's address. Without `route`, the other server also connects to it.
+        port: The temporary port if the relay has taken over the usual one, otherwise 0.
+        route: Connection details in Kubernetes, or None outside Kubernetes.
 
     Raises:
-        TargetError: It cannot be reached, or does not answer as Redis; so do all methods.
-        AccessError: The server refuses the login.
+        TargetError: The server is unreachable or is not Redis. Any method may raise this.
+        AccessError: Authentication failed.
     """
 
     def __init__(self, address: Address, port: int = 0, route: Route | None = None) -> None:
@@ -114,7 +114,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         """Return a snapshot of the server's INFO, marker and modules.
 
         Raises:
-            FormatError: `format.newer`: a newer Sturdis is moving it.
+            FormatError: `format.newer` if a newer version of Sturdis started the migration.
         """
         fields = info(self.link)
         if isinstance(fields, Unseen):
@@ -144,7 +144,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             )
         if not observation.is_empty:
             return observation
-        libraries = functions.libraries(self.link)  # following another server deletes them
+        libraries = functions.libraries(self.link)  # a full sync would delete them
         return msgspec.structs.replace(
             observation, has_functions=not isinstance(libraries, Unseen) and bool(libraries)
         )
@@ -179,17 +179,19 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         return f"addr={preflight.UNLISTED} cmd=unknown\n" * other_count
 
     def users(self) -> frozenset[str]:
-        """Return the names of all users; none if they may not be seen."""
+        """Return the names of all ACL users, or an empty set if access is denied."""
         return frozenset(texts(self.link.call("ACL", "USERS")))
 
     def refuse_second_run(self) -> None:
-        """Refuse if another run is connected; of two that begin at once, at least one sees it.
+        """Raise an error if another migration is connected to this server.
+
+        If two migrations start simultaneously, at least one detects the other.
 
         Raises:
             MigrateError: `migrate.running`.
         """
         if fallbacks.lacks_command(self.link.call("CLIENT", "SETNAME", CLIENT_NAME)):
-            return  # another run then counts as a client, which this one waits for
+            return  # a concurrent run is then waited for like any other client
         deadline, pause = time.monotonic() + self._rest_seconds, threading.Event()
         while len(runs := self._runs()) > 1:
             if time.monotonic() >= deadline:
@@ -235,7 +237,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             self.order("CONFIG", "SET", name, value)
 
     def access(self) -> dict[str, str]:
-        """Return the settings with which a replica reaches this server."""
+        """Return the settings that a replica needs to connect to this server."""
         return {
             "masteruser": self.usual.username or "",
             "masterauth": self.usual.password or "",
@@ -251,13 +253,13 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         access, own_access = other.access(), self.access()
         del access["tls-replication"]
         if self.settings(*access) == access:
-            # After a failover it replicates a server of its own group, which has the same login.
+            # After a failover it replicates within its own group, using the same credentials.
             self.configure({name: own_access[name] if self.sentinels else "" for name in access})
 
     def follow(self, other: "MovingServer") -> None:
-        """Replicate the other server, if that deletes nothing that only this one has.
+        """Start replicating from the other server, unless that would lose data.
 
-        An old copy is kept until everything new is loaded.
+        Stale data is kept until the new data has loaded completely.
 
         Raises:
             MigrateError: `migrate.not_empty`.
@@ -304,7 +306,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             raise self._refused("to become read-only", "replica-read-only is set to no")
 
     def promote(self) -> None:
-        """Accept writes from now on."""
+        """Promote the server to master so that it accepts writes."""
         observation = self.look()
         self._stop_replicating(observation)
         if observation.note is not None and observation.note.is_left:
@@ -363,14 +365,14 @@ class MovingServer(AbstractContextManager["MovingServer"]):
             self.link.call("CLIENT", "PAUSE", self._pause_milliseconds, "WRITE")
 
     def resume(self) -> None:
-        """End a pause, if there is one."""
+        """Unpause clients, if they are paused."""
         self._pause_milliseconds = 0
         self.link.call("CLIENT", "UNPAUSE")
 
     def cut_clients(self) -> None:
         """Close the connections of all clients except this one, if the server allows it."""
         reply = self.link.call("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
-        if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly knows no TYPE
+        if isinstance(reply, ErrorReply) and not reply.withheld:  # Dragonfly lacks TYPE
             clients = preflight.clients(self.list_clients(), CLIENT_NAME)
             self.link.call_all([("CLIENT", "KILL", "ADDR", client.address) for client in clients])
 
@@ -414,7 +416,7 @@ class MovingServer(AbstractContextManager["MovingServer"]):
         self.move_aside(self.usual.port)
 
     def remember_role(self) -> bool:
-        """Write the role to the server's configuration file; return whether it has one."""
+        """Save the role with CONFIG REWRITE, and return whether that succeeded."""
         return not isinstance(self.link.call("CONFIG", "REWRITE"), ErrorReply)
 
     def _place(self, fields: Mapping[str, str]) -> tuple[str, int]:

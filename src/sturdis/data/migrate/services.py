@@ -1,8 +1,8 @@
-"""The two Services of a migration in Kubernetes: the clients' own, and the keeper.
+"""Builds and patches the Kubernetes Services used in a migration.
 
-The keeper is created for the migration. It keeps pointing at the old server while clients are
-redirected, and records the original selector and ports of the clients' Service. So a later run can
-find the old server and roll back.
+A temporary Service keeps pointing at the old server while clients are redirected. It also records
+the original selector and ports of the clients' Service, so that a later run can find the old server
+and roll back.
 """
 
 import json
@@ -19,13 +19,13 @@ from sturdis.model.render import metadata
 from sturdis.text.units import listed
 
 SUFFIX = "-before-move"
-"""Name suffix of the keeper Service."""
+"""Name suffix of the temporary Service that points to the old server."""
 
 LONGEST = 63
-"""Characters that the name of a Service may have."""
+"""Maximum length of a Service name."""
 
 FORMER = "sturdis/former-service"
-"""Annotation on the keeper: the original selector and ports of the clients' Service, as JSON."""
+"""Annotation that stores the original selector and ports of the clients' Service as JSON."""
 
 COMPONENT = "move"
 
@@ -36,18 +36,18 @@ A Service without endpoints refuses only some, because the kernel rate-limits it
 """
 
 POD_NAME = "statefulset.kubernetes.io/pod-name"
-"""Label by which a StatefulSet's pods differ."""
+"""The label that identifies an individual pod in a StatefulSet."""
 
 
 def ref_of_host(host: str, namespace: str) -> Ref:
-    """Return the Service that a host's name stands for: NAME[.NAMESPACE[.svc[.DOMAIN]]].
+    """Parse a hostname of the form NAME[.NAMESPACE[.svc[.DOMAIN]]] into a Service reference.
 
     Args:
         host: The name, as clients in the cluster use it.
         namespace: The default for a name that has no namespace.
 
     Raises:
-        UsageError: `usage.address`: it can be no Service's.
+        UsageError: `usage.address` if the hostname is not a Service name.
     """
     name, *rest = host.split(".")
     if len(rest) > 1 and rest[1] != "svc":
@@ -61,7 +61,7 @@ def ref_of_host(host: str, namespace: str) -> Ref:
 
 
 def keeper_ref(service: Ref) -> Ref:
-    """Return the reference to the keeper Service that belongs to the clients' Service."""
+    """Return a reference to the temporary Service that points to the old server."""
     name = service.name[: LONGEST - len(SUFFIX)].rstrip("-")
     return Ref(SERVICE, f"{name}{SUFFIX}", service.namespace)
 
@@ -78,7 +78,7 @@ class Former(Struct, frozen=True):
 
 
 def former(service: Manifest, keeper: Manifest | None) -> Former:
-    """Return the original routing of the clients' Service, from the keeper if that exists.
+    """Return the original routing of the clients' Service, using the saved copy if any.
 
     Raises:
         FormatError: `format.newer`.
@@ -92,13 +92,13 @@ def former(service: Manifest, keeper: Manifest | None) -> Former:
 
 
 def keeper(service: Ref, before: Former, pod: Manifest, port: int) -> Manifest:
-    """Return the keeper Service, which routes to the old server's pod even if it is not ready.
+    """Build a temporary Service that routes to the old server's pod, even if not ready.
 
     Args:
         service: The clients' Service.
-        before: How that one leads to the old server.
+        before: Its original routing.
         pod: The old server's pod.
-        port: The server's port in it.
+        port: The old server's container port.
     """
     ref, labels = keeper_ref(service), pod["metadata"].get("labels") or {}
     pod_label = {POD_NAME: labels[POD_NAME]} if POD_NAME in labels else {}
@@ -123,7 +123,7 @@ def led_to(before: Former, selector: Mapping[str, str], port: int, target: str |
     """Return the routing that points the clients' Service at the new server.
 
     Args:
-        before: How it leads to the old one.
+        before: The original routing.
         selector: The labels of the new server's pod.
         port: The port that clients use.
         target: The new server's port, or `CLOSED`.
@@ -136,7 +136,7 @@ def led_to(before: Former, selector: Mapping[str, str], port: int, target: str |
 
 
 def change(service: Manifest, wanted: Former) -> Manifest | None:
-    """Return the merge patch that gives a Service the wanted routing; None if it has it."""
+    """Return a merge patch for the desired routing, or None if no change is needed."""
     spec = service["spec"]
     current = Former(spec.get("selector") or {}, spec.get("ports") or ())
     if current == wanted:
@@ -149,7 +149,7 @@ def change(service: Manifest, wanted: Former) -> Manifest | None:
 
 
 def container_port(port: Mapping[str, Any], pod: Manifest) -> int:
-    """Return the number of the pod's port that a Service's port leads to; 0: there is none."""
+    """Resolve a Service port to a container port number, or 0 if there is no match."""
     target = port.get("targetPort") or port["port"]
     if isinstance(target, int):
         return target

@@ -1,4 +1,7 @@
-"""Runs one BullMQ job on the target before a move begins: docs/decisions/migrate.md#preflight."""
+"""Runs a BullMQ test job on the target before a migration starts.
+
+See docs/decisions/migrate.md#preflight.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,21 +30,24 @@ KEYS = tuple(
     for prefix in (TAGGED, UNTAGGED)
     for key in (*keys.of_queue(prefix, "probe"), *keys.of_job(prefix, "probe", "job"))
 )
-"""Every key that the job may leave: `bullmq_job.left_by`, without its slow import of BullMQ."""
+"""All keys that the test job may create.
+
+This duplicates `bullmq_job.left_by` to avoid the slow BullMQ import."""
 
 SECONDS = 30.0
-"""Longest wait for the job: in a cluster, each of its connections is a new forwarded port."""
+"""Timeout for the test job. In Kubernetes, each connection opens a new port forward."""
 
 
 def count_left(link: Link) -> int:
-    """Count the keys that the trial job of a killed run has left on a server."""
+    """Count the test job keys left behind by a killed run."""
     return count(link.call("EXISTS", *KEYS))
 
 
 def require_completed(link: Link, address: Address, survey: Survey) -> None:
     """Add and process a job on the target, and remove its keys.
 
-    Its queue has no hash tag if one of the source's has none: some servers only run those that do.
+    If any source queue has no hash tag, the test queue has none either, because some servers only
+    support tagged queues.
 
     Args:
         link: A connection to the target.

@@ -1,4 +1,4 @@
-"""The preflight of `--abort`: whether the old server can take all that was written since."""
+"""Checks that the old server can store the new server's data before a rollback."""
 
 from sturdis.data.migrate import compatibility, inventory
 from sturdis.data.migrate.compatibility import Transfer
@@ -10,7 +10,9 @@ from sturdis.text.units import listed
 
 
 def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
-    """Refuse a rollback that would lose data, before any advice to empty the old server.
+    """Reject a rollback that would lose data.
+
+    This must run before the user is advised to empty the old server.
 
     Returns:
         Warnings.
@@ -58,7 +60,7 @@ def check(old: MovingServer, new: MovingServer, seen: Pair) -> tuple[str, ...]:
 
 
 def writes_unknown_to(old: MovingServer, new: MovingServer) -> list[str]:
-    """Return the write commands that the new server has run since the move, and the old lacks."""
+    """Return write commands used since the switch that the old server does not support."""
     note = new.look().note
     before = {} if note is None else note.unknown_writes
     current = inventory.unknown_writes(new.link, old.link)

@@ -1,6 +1,6 @@
 """`repair`: recover the data of a damaged append-only file.
 
-The base and the increments are the files of a multi-part AOF. A gap is a damaged range of bytes,
-and a unit is one command or transaction. A draft is a candidate repair, which a temporary
-("scratch") server must load before the folder is changed.
+A multi-part AOF consists of a base file and incremental files. A gap is a damaged byte range, and a
+unit is one command or transaction. A draft is a candidate repair, which must load on a temporary
+server before the data directory is changed.
 """

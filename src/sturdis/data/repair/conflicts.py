@@ -105,7 +105,7 @@ class _QueueResolver:
             yield from self._resolve_orphan(job_id)
 
     def _resolve_placed(self, job_id: bytes, places: Mapping[bytes, int]) -> Iterator[Resolution]:
-        """Yield the corrections for a job; `places` counts its entries in each state."""
+        """Yield the corrections for a job, given its number of entries in each state."""
         queue = self._queue
         if job_id not in queue.hashes:
             yield from self._remove(job_id, places, None, "its hash was lost")
@@ -138,7 +138,7 @@ class _QueueResolver:
     def _keep_finished(
         self, job_id: bytes, places: Mapping[bytes, int], last_seen: JobLastSeen
     ) -> Iterator[Resolution]:
-        """Leave a finished job finished: the later write may be stale or duplicated."""
+        """Keep a job in its finished state, since the later write may be stale or duplicated."""
         kept = next(state for state in LATEST if state in places)
         yield from self._remove(
             job_id, places, kept, f"it stays in {kept.decode()}, because it has finished"
@@ -170,7 +170,7 @@ class _QueueResolver:
     def _remove(
         self, job_id: bytes, places: Mapping[bytes, int], kept: bytes | None, why: str
     ) -> Iterator[Resolution]:
-        """Remove a job from its states, leaving one entry in `kept`."""
+        """Remove a job from all states, optionally keeping a single entry in one of them."""
         for part in sorted(places):
             key, count = self._queue.base + b":" + part, places[part]
             if part == kept:

@@ -33,7 +33,7 @@ def is_file(path: Path) -> bool:
 
 
 def copy_place_taken(keep: Path) -> DataError:
-    """Return the error that the backup's path already exists."""
+    """Build the error for a backup path that already exists."""
     return DataError(
         "data.not_empty",
         f"{keep} already exists",
@@ -43,7 +43,7 @@ def copy_place_taken(keep: Path) -> DataError:
 
 
 def require_disk_room(place: Path, wanted: int) -> None:
-    """Refuse if the disk has fewer than `wanted` bytes free.
+    """Raise an error if the disk does not have enough free space.
 
     Raises:
         DataError: `data.no_room`.
@@ -61,7 +61,7 @@ def require_disk_room(place: Path, wanted: int) -> None:
 
 
 def copy_differs(path: Path) -> DataError:
-    """Return the error that a copy differs from its source."""
+    """Build the error for a copy that does not match its source."""
     return DataError(
         "data.changed",
         f"{path} does not match the original file",
@@ -84,7 +84,7 @@ def free_copy_path(path: Path, before: str = "repair") -> Path:
 
 
 def require_copy_room(path: Path, keep: Path, more: int) -> None:
-    """Check that there is space for the backup, and for `more` bytes in the folder.
+    """Check that there is enough disk space for the backup and the new files.
 
     Raises:
         DataError: `data.no_room`.
@@ -126,7 +126,7 @@ def make_copy(
         try:
             _copy_all(path, keep, partial, tell)
             require_same()
-        except (DataError, OSError):  # a full disk must not stay full
+        except (DataError, OSError):  # free the space in case the disk is full
             shutil.rmtree(partial, ignore_errors=True)
             raise
         partial.rename(keep)
@@ -150,7 +150,7 @@ def _copy_all(path: Path, keep: Path, partial: Path, tell: Callable[[CopyProgres
     partial.mkdir(mode=0o700, parents=True)
     for entry in paths:
         relative = entry.relative_to(path)
-        # a symlink to files that the repair changes would be no backup
+        # Follow symlinks here, because the repair modifies their targets.
         source = entry.resolve() if relative.parts[0] == guard.FOLDER else entry
         copied_bytes += _copy_entry(source, partial / relative, path)
         tell(CopyProgress("copying", copied_bytes, total, "bytes"))
@@ -211,7 +211,7 @@ def copy_verified(reader: BinaryIO, to: Path) -> int:
 
 
 def give_to_owner(like: Path, *paths: Path) -> None:
-    """Give files to the owner of `like`: a repair may run as root, but the server does not."""
+    """Change the files' owner to match `like`, since a repair may run as root."""
     owner = like.stat()
     for path in paths:
         current = path.lstat()

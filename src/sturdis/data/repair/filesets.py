@@ -1,11 +1,12 @@
-"""Finds and ranks the candidate sets of files ("readings") that may make up a folder's AOF.
+"""Finds and ranks the sets of files that could make up a data directory's AOF.
 
-`appendonly.aof.2.base.rdb`, `appendonly.aof.3.incr.aof`: a rewrite opens a new increment, then
-writes a base with everything before it. So the two sequence numbers diverge after a failed rewrite,
-and an increment's is never below that of its base.
+Files have names like `appendonly.aof.2.base.rdb` and `appendonly.aof.3.incr.aof`. A rewrite opens a
+new incremental file, then writes all earlier data to a new base file. The two sequence numbers
+diverge after a failed rewrite, but an incremental file's number is never lower than its base
+file's.
 
-The manifest may be damaged, and in a folder copied during a rewrite it may be older or newer than
-the files. So it is only one reading among several: docs/decisions/repair.md#readings.
+The manifest is treated as just one candidate, because it may be damaged, or out of sync if the
+directory was copied during a rewrite. See docs/decisions/repair.md#readings.
 """
 
 import re
@@ -26,7 +27,7 @@ _NAME = re.compile(
 
 @dataclass(frozen=True)
 class StoredFile:
-    """Facts about an existing file. Times are Unix seconds."""
+    """Metadata for an AOF file on disk. Times are Unix timestamps in seconds."""
 
     name: bytes
     size: int = 1
@@ -37,7 +38,7 @@ class StoredFile:
     modified: float | None = None
     """The file's mtime, which a copy may have moved forward."""
     is_empty: bool = False
-    """Whether it is an RDB without a key."""
+    """Whether the file is an RDB with no keys."""
     is_whole: bool = True
     """Whether an RDB has the right checksum."""
 
@@ -46,13 +47,13 @@ _TIMESTAMP = re.compile(rb"#TS:([0-9]{10})\r\n|\r\n([0-9]{10})[0-9]{3}-[0-9]{1,9
 """A timestamp annotation or a stream entry ID: both carry the server's time."""
 
 WINDOW = 1 << 20
-"""Bytes at each end of an increment that are searched for timestamps."""
+"""Number of bytes to search for timestamps at each end of an incremental file."""
 
 
 def write_times(name: bytes, text: bytes) -> tuple[int | None, int | None]:
     """Return the times of a file's first and last write; None if unknown.
 
-    For a base only the leading annotation counts: its events are older than the file.
+    For a base file, only the leading annotation is used, since its events predate the file.
     """
     entry = _entry_of(to_text(name))
     if entry is not None and entry.kind is FileKind.BASE:
@@ -71,13 +72,13 @@ class Rank(NamedTuple):
     """The penalties by which candidate file sets are sorted, the most serious first."""
 
     unread: int
-    """The number of skipped increments that hold writes which the set lacks."""
+    """The number of skipped incremental files whose writes are missing from this set."""
     base_lost: bool
     holes: int
-    """The number of gaps in the sequence of increments."""
+    """The number of gaps in the sequence of incremental files."""
     base_damaged: bool
     omitted: int
-    """The number of skipped increments that the base may or may not contain."""
+    """The number of skipped incremental files that may already be in the base file."""
 
 
 _NO_PENALTY = Rank(0, base_lost=False, holes=0, base_damaged=False, omitted=0)
@@ -92,9 +93,9 @@ class FileSet:
     problem: str
     """The problem with the manifest; empty if the manifest is followed."""
     base_lost: bool
-    """Whether a base is missing that must have existed."""
+    """Whether an expected base file is missing."""
     gap_before: frozenset[bytes]
-    """The increments that follow a missing one."""
+    """Names of incremental files whose predecessor is missing."""
     undecided: tuple[str, ...] = ()
     """Notes on files that are loaded although they may not belong to the set."""
     rank: Rank = _NO_PENALTY
@@ -111,15 +112,15 @@ def is_part(name: str) -> bool:
 
 
 def increment_number(name: str) -> int:
-    """Return the number in the name of an increment; 0 for any other file."""
+    """Return the sequence number of an incremental file, or 0 for any other file."""
     entry = _entry_of(name)
     return entry.sequence if entry and entry.kind is FileKind.INCREMENT else 0
 
 
 def _entry_of(name: str) -> ManifestEntry | None:
-    """Return the manifest entry that a file name implies; None if it is no AOF file's name."""
+    """Parse an AOF filename into a manifest entry, or return None if it is invalid."""
     encoded = name.encode(errors="surrogateescape")
-    if name == guard.SINGLE_FILE:  # Redis 7 makes the one file of older releases the first base
+    if name == guard.SINGLE_FILE:  # Redis 7 adopts a legacy single-file AOF as its first base
         return ManifestEntry(encoded, 1, FileKind.BASE)
     match = _NAME.fullmatch(name)
     if match is None:
@@ -193,7 +194,7 @@ def _read_manifest(text: bytes | None, files: Mapping[bytes, StoredFile]) -> Man
 
 
 def _entry_problem(entry: ManifestEntry, files: Collection[bytes]) -> str:
-    """Return how an entry contradicts its file name; empty if it does not."""
+    """Describe any mismatch between a manifest entry and its filename, or return ""."""
     name = to_text(entry.name)
     implied = _entry_of(name)
     if implied is None:
@@ -242,7 +243,7 @@ def _by_names(
     files: Mapping[bytes, StoredFile],
     problem: str,
 ) -> Iterator[FileSet]:
-    """Yield the file sets that the file names allow after `base`; None means without a base."""
+    """Yield the file sets implied by the filenames, starting from an optional base file."""
     if base is None:
         yield _file_set(None, increments, problem, ())
         return
@@ -250,7 +251,7 @@ def _by_names(
         _base_contains(files[base.name], base, files[entry.name], entry) for entry in increments
     ]
     if increments and increments[-1].sequence >= base.sequence:
-        in_base[-1] = False  # the newest increment follows every base
+        in_base[-1] = False  # the newest incremental file is never in a base file
     first_kept = max((number + 1 for number, is_in in enumerate(in_base) if is_in), default=0)
     doubtful_end = first_kept
     while doubtful_end < len(in_base) and in_base[doubtful_end] is None:
@@ -276,7 +277,7 @@ APART = 1
 def _base_contains(
     base: StoredFile, base_entry: ManifestEntry, file: StoredFile, entry: ManifestEntry
 ) -> bool | None:
-    """Return whether a base already contains an increment; None if unknown.
+    """Return whether a base file includes an incremental file's writes, or None if unknown.
 
     Increments in the base end before the base was started; all others begin then or later.
     """
@@ -342,7 +343,7 @@ def renamed(
     present: Collection[bytes],
     snapshots: Collection[bytes] = (),
 ) -> dict[bytes, ManifestEntry]:
-    """Return the manifest entry of each file after the repair, by its current name.
+    """Map each current filename to its manifest entry after the repair.
 
     The first changed increment and all after it get unused names, so the old set stays intact until
     the manifest is replaced.
@@ -377,7 +378,7 @@ def highest_number(found: FileSet, present: Collection[bytes]) -> int:
 
 
 def written_anew(found: FileSet, present: Collection[bytes]) -> tuple[ManifestEntry, ManifestEntry]:
-    """Return the entries of a new base and increment that replace all files."""
+    """Return manifest entries for a new base and incremental file that replace all others."""
     number = highest_number(found, present) + 1
     stem = f"{guard.SINGLE_FILE}.{number}".encode()
     return (

@@ -1,4 +1,4 @@
-"""The folder under repair: inspects it, backs it up, and swaps in the new files atomically.
+"""Inspects and backs up a data directory, and swaps in repaired files atomically.
 
 The new files are written next to the old ones, and renaming the manifest switches between them, so
 a server always finds one complete set. `repair.json` exists from before the first change until
@@ -35,7 +35,7 @@ from sturdis.text.invocation import sturdis
 
 
 def require_folder(path: Path) -> FolderSurvey:
-    """Refuse a path that is not a folder with an AOF, or that a server runs on.
+    """Check that the path is a directory with an AOF, and that no server is using it.
 
     Raises:
         DataError: `data.no_folder`, `data.no_aof`, `data.rdb_only`, `data.single_file`,
@@ -59,7 +59,7 @@ def require_folder(path: Path) -> FolderSurvey:
 
 
 def _sentinel_folder(path: Path) -> DataError:
-    """Return the error that `path` holds several servers, which are repaired one at a time."""
+    """Build the error for a Sentinel directory, whose servers must be repaired separately."""
     inspect = PLAIN.sturdis("doctor", "--data", str(path))
     return DataError(
         "data.no_aof",
@@ -73,7 +73,7 @@ def _sentinel_folder(path: Path) -> DataError:
 
 
 def no_append_only_file(path: Path) -> DataError:
-    """Return the error that the folder holds no append-only file."""
+    """Build the error for a directory that has no append-only file."""
     shown = ", ".join(sorted(names_in(path))[: data_folder.NAMES_SHOWN]) or "nothing"
     is_aof_folder = path.name == guard.FOLDER
     return DataError(
@@ -87,7 +87,7 @@ def no_append_only_file(path: Path) -> DataError:
 
 
 def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
-    """Refuse a folder in which a process holds the locks or has a file open.
+    """Raise an error if another process has locked the directory or has a file open in it.
 
     Args:
         path: The folder.
@@ -106,7 +106,7 @@ def refuse_used_folder(path: Path, *, but: int | None = None) -> None:
 
 
 def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
-    """Return a process with a file open below `path`, and that file, if /proc shows one."""
+    """Search /proc for an open file under `path`, and return the PID and filename."""
     prefix = f"{path}/"
     processes = names_in(Path("/proc"))
     for process in processes:
@@ -123,7 +123,7 @@ def _find_process_using(path: Path, own_pid: int) -> tuple[str, str] | None:
 
 
 def folder_in_use(path: Path, why: str) -> DataError:
-    """Return the error that a server, or another repair, uses the folder."""
+    """Build the error for a directory that is in use by a server or another repair."""
     return DataError(
         "data.locked",
         f"{path} is in use",
@@ -159,7 +159,7 @@ def unwritable(
 
 
 def folder_read_only(path: Path) -> DataError:
-    """Return the error that the folder may not be changed."""
+    """Build the error for a directory that is not writable."""
     return DataError(
         "data.not_writable",
         f"cannot write to the directory {path}",
@@ -171,7 +171,7 @@ def folder_read_only(path: Path) -> DataError:
 
 
 def files_changed(path: Path) -> DataError:
-    """Return the error that the files changed after the plan was made."""
+    """Build the error for files that changed after the repair was planned."""
     return DataError(
         "data.changed",
         f"{path} changed after the repair was planned",
@@ -182,17 +182,17 @@ def files_changed(path: Path) -> DataError:
 
 
 BESIDE = "temp-repair.manifest"
-"""The new manifest's temporary name. The startup guard deletes leftover `temp-` files."""
+"""The new manifest's temporary name. The startup AOF check deletes leftover `temp-` files."""
 
 Tell = Callable[[CopyProgress], None]
 
 
 @dataclass(frozen=True)
 class FolderContents:
-    """The files of the folder."""
+    """The AOF files found in a data directory."""
 
     readings: tuple[FileSet, ...]
-    """Every plausible choice of files, the best first."""
+    """Candidate file sets, best first."""
     texts: Mapping[bytes, bytes]
     """The content of each file by name, mapped copy-on-write."""
     verdicts: Mapping[bytes, Verdict]
@@ -208,11 +208,11 @@ class FolderContents:
 
 
 class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
-    """A data folder that no server uses.
+    """A stopped server's data directory, opened for repair.
 
     Args:
-        path: The folder, which contains `appendonlydir/`.
-        keep: The path of the backup; None: next to the folder.
+        path: The directory that contains `appendonlydir/`.
+        keep: The backup path. Defaults to a sibling of the directory.
     """
 
     def __init__(self, path: Path, keep: Path | None = None) -> None:
@@ -395,7 +395,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         return is_new
 
     def _retire_marker(self, done: Marker | None) -> None:
-        """Remove the marker; that of a finished repair is saved for `--undo`."""
+        """Remove the in-progress marker, saving it for `--undo` if the repair finished."""
         record = self.parts / REPAIRED
         if done is not None and not done.undoes:
             record.unlink(missing_ok=True)  # another user may own it, and could change it
@@ -408,7 +408,7 @@ class RepairFolder(contextlib.AbstractContextManager["RepairFolder"]):
         (self.path / MARKER).unlink()
 
     def require_room(self, more: int) -> None:
-        """Check that there is space for the backup, and for `more` bytes in the folder.
+        """Check that there is enough disk space for the backup and the new files.
 
         Raises:
             DataError: `data.no_room`.

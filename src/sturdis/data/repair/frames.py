@@ -32,7 +32,7 @@ class Correction:
 def correct(
     text: mmap.mmap, start: int, fault: int, arities: Mapping[bytes, int]
 ) -> Correction | None:
-    """Correct one byte in place, and return it; None unless exactly one correction works.
+    """Fix one byte in place and return the correction, or None if there is no unique fix.
 
     Args:
         text: A writable map; with `mmap.ACCESS_COPY` the file does not change.
@@ -96,7 +96,7 @@ def _name_candidates(
 def _is_valid_with(
     text: mmap.mmap, start: int, arities: Mapping[bytes, int], at: int, byte: int
 ) -> bool:
-    """Return whether the command at `start` would be valid with `byte` at offset `at`."""
+    """Return whether the command at `start` would be valid after replacing one byte."""
     original, text[at] = text[at], byte
     is_valid = _is_valid(text, start, arities)
     text[at] = original

@@ -1,4 +1,4 @@
-"""The records that a repair leaves in a data folder, and finding the repair to undo."""
+"""Reads the marker files left by repairs, and finds the backup for `--undo`."""
 
 import contextlib
 import os
@@ -13,14 +13,14 @@ from sturdis.model import formats
 from sturdis.model.aof import guard
 
 MARKER = "repair.json"
-"""Exists in the data folder from before a repair's first change until after its last."""
+"""Marker file that exists in the data directory while a repair is in progress."""
 
 REPAIRED = guard.REPAIRED
 """The marker of a finished repair, next to the files that it wrote; `--undo` reads it."""
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """The journal of a change to the folder."""
+    """Records which files a repair replaces, for crash recovery and undo."""
 
     keep: str
     """The path of the backup."""
@@ -49,7 +49,7 @@ def read(path: Path) -> Marker | None:
 
 
 def require_readable(folder: Path) -> None:
-    """Refuse a data folder that a newer Sturdis has repaired, or begun to.
+    """Reject a data directory that has repair markers from a newer version of Sturdis.
 
     Raises:
         FormatError: `format.newer`.
@@ -66,7 +66,7 @@ def is_trusted(path: Path) -> bool:
 
 
 def unrecorded_copy(folder: Path) -> Path | None:
-    """Return the last repair's backup, if it left no `REPAIRED` and was not undone.
+    """Find the backup of the last repair, if that left no marker and was not undone.
 
     The first release left only the backup, whose name ends in the time of the repair. Every repair
     gives the last increment a higher sequence number, so the numbers show whether a repair was
@@ -92,6 +92,6 @@ def _copies(folder: Path, label: str) -> dict[str, Path]:
 
 
 def _highest_number(folder: Path) -> int:
-    """Return the highest sequence number of an increment in a data folder; -1 without files."""
+    """Return the highest incremental file number, or -1 if there are no files."""
     parts = folder / guard.FOLDER
     return max(map(filesets.increment_number, names_in(parts)), default=-1)

@@ -1,4 +1,4 @@
-"""Decides which parts of damaged increments are kept, and which commands are rewritten.
+"""Decides which commands to keep, drop or rewrite in damaged incremental AOF files.
 
 Everything before the first gap is kept byte for byte. After it, each unit (a single command or a
 transaction) is kept with its database. A command that pops a job by position is rewritten to name
@@ -30,7 +30,7 @@ GAP_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class Increment:
-    """One file that is loaded: its name, and its bytes."""
+    """The name and content of an AOF file to repair."""
 
     name: str
     text: bytes
@@ -61,7 +61,8 @@ class Pieces:
 
     def __init__(self) -> None:
         self._bounds = array("Q")
-        """Triples: a range's start and end, and the end in `_written` of the new bytes after it."""
+        """Flattened triples of (range start, range end, end offset of the new bytes that follow).
+        """
         self._written = bytearray()
 
     def keep(self, start: int, end: int) -> None:
@@ -103,7 +104,7 @@ class Pieces:
 
 @dataclass(frozen=True)
 class MendedFile:
-    """One file after the repair."""
+    """The result of repairing a single file."""
 
     name: str
     size: int
@@ -111,7 +112,7 @@ class MendedFile:
     gaps: tuple[Gap, ...]
     pieces: Pieces
     units: int
-    """The number of units kept after the first gap."""
+    """The number of commands and transactions kept after the first damaged range."""
     kept: tuple[Span, ...] = ()
     """The intact regions of the original file."""
     corrections: tuple[Correction, ...] = ()
@@ -133,18 +134,18 @@ class MendedFile:
 
 @dataclass
 class MendedFiles:
-    """All repaired increments, and the job states that their units imply."""
+    """The repaired incremental files, and the job states inferred from their commands."""
 
     files: list[MendedFile] = field(default_factory=list)
     told: dict[Job, JobLastSeen] = field(default_factory=dict)
-    """Each job's last state according to the units after a gap."""
+    """Each job's last known state, based on the commands after a damaged range."""
     notes: list[Note] = field(default_factory=list)
     unnoted: int = 0
     """The number of dropped commands beyond the first `MOST_NOTES`."""
     explicit: int = 0
-    """The number of pops that were rewritten to name their job."""
+    """The number of pop commands that were rewritten to use an explicit job ID."""
     duplicates: int = 0
-    """The number of duplicate units."""
+    """The number of duplicate commands and transactions."""
     lost: list[bytes] = field(default_factory=list)
     """The beginning of each gap's bytes, up to `GAP_BYTES`."""
     databases: Databases = field(default_factory=lambda: Databases({0}))
@@ -156,7 +157,7 @@ class MendedFiles:
         return any(file.gaps or file.changed for file in self.files)
 
     def note(self, note: Note) -> None:
-        """Note a command that is not applied."""
+        """Record a dropped command."""
         if len(self.notes) < MOST_NOTES:
             self.notes.append(note)
         else:
@@ -189,7 +190,7 @@ def queues_in(text: bytes, start: int = 0) -> Iterator[bytes]:
 
 
 MOST_ASKED = 100_000
-"""Maximum size of the cache of whether the lost bytes mention a key."""
+"""Maximum number of cached results for key lookups in damaged data."""
 
 
 def mend(
@@ -198,7 +199,7 @@ def mend(
     *,
     deep: bool = False,
 ) -> MendedFiles:
-    """Decide what is kept of each increment.
+    """Determine which parts of each incremental file to keep.
 
     Args:
         increments: In the order in which a server loads them.
@@ -222,7 +223,7 @@ def mend(
 
 
 class _Mender:
-    """Processes the increments in load order, and tracks which data is lost so far."""
+    """Processes incremental files in load order, and tracks the data lost so far."""
 
     def __init__(self, *, deep: bool) -> None:
         self.mending = MendedFiles()
@@ -253,7 +254,7 @@ class _Mender:
                         self.mending.databases.learn(command.words[1], db)
 
     def file(self, increment: Increment, file_regions: Regions) -> None:
-        """Decide what is kept of one file."""
+        """Determine which parts of a file to keep."""
         writer = _Writer(self, increment)
         self._after_loss = self._after_loss or increment.lost_before
         for number, span in enumerate(file_regions.kept):
@@ -283,7 +284,7 @@ class _Mender:
         )
 
     def is_in_lost_bytes(self, key: bytes) -> bool:
-        """Return whether the lost bytes mention a key."""
+        """Return whether a key name appears in the damaged data."""
         lost = self.mending.lost
         if (len(lost), key) not in self._mention_cache:
             if len(self._mention_cache) >= MOST_ASKED:
@@ -297,7 +298,7 @@ class _Mender:
 
 
 class _Writer:
-    """Collects the pieces of one file."""
+    """Assembles the repaired content of a file."""
 
     def __init__(self, mender: _Mender, increment: Increment) -> None:
         self._mender = mender
@@ -306,7 +307,7 @@ class _Writer:
         self.units = 0
 
     def walk(self, span: Span, db: int | None, *, find_repeats: bool) -> None:
-        """Keep the units of an intact region; if `db` is None, infer their database."""
+        """Process the commands in an intact region, inferring their database if `db` is None."""
         text, at = self._increment.text, span.start
         ranges = regions.repeats(text, span.start, span.end) if find_repeats else ()
         repeats = [Span(*bounds) for bounds in ranges]
@@ -330,7 +331,7 @@ class _Writer:
         self.pieces.keep(at, span.end)
 
     def _infer_database(self, span: Span) -> int | None:
-        """Find the database of the units from a gap to the next SELECT."""
+        """Infer the database for the commands between a damaged range and the next SELECT."""
         keys: list[bytes] = []
         following = None
         for unit in units(self._increment.text, span.start, span.end):
@@ -344,7 +345,7 @@ class _Writer:
         return self._mender.mending.databases.infer(keys, following) if keys else 0
 
     def _edits(self, unit: Unit, db: int | None) -> Iterator[tuple[int, int, bytes]]:
-        """Yield the edits to a unit, as start, end and replacement."""
+        """Yield (start, end, replacement) edits for a command or transaction."""
         if db is None and unit.commands and unit.commands[0].name != b"SELECT":
             self._note(unit, 0, "its database is unknown, because the SELECT command was lost")
             yield unit.start, unit.end, _last_select(unit)
@@ -368,7 +369,7 @@ class _Writer:
     def _replacement(
         self, unit: Unit, number: int, commands: Sequence[Words]
     ) -> tuple[Words, ...] | None:
-        """Return the commands that replace one: empty to drop it, None to keep it."""
+        """Return a command's replacements, an empty tuple to drop it, or None to keep it."""
         words = commands[number]
         is_queue = self._mender.is_queue(job_states.split(words[1])[0])
         if is_queue and job_states.is_blind(words):
@@ -391,7 +392,7 @@ class _Writer:
         return None
 
     def _depends_on_lost(self, words: Words, *, is_queue: bool) -> bool:
-        """Return whether the lost bytes mention the command's key.
+        """Return whether the command's key appears in the damaged data.
 
         A queue's own keys are exempt, because BullMQ pauses a queue by renaming `wait`.
         """
@@ -423,7 +424,7 @@ def _db_after_command(words: Words, db: int | None) -> int | None:
 
 
 def _db_after_unit(unit: Unit, db: int | None) -> int | None:
-    """Return the selected database after a unit."""
+    """Return the selected database after a command or transaction."""
     for command in unit.commands:
         if command.name == b"SELECT":
             db = _db_after_command(command.words, db)
@@ -431,6 +432,6 @@ def _db_after_unit(unit: Unit, db: int | None) -> int | None:
 
 
 def _last_select(unit: Unit) -> bytes:
-    """Return a unit's last SELECT, which still applies to the units after it."""
+    """Return the last SELECT in a transaction, which still applies to later commands."""
     selects = [command.words for command in unit.commands if command.name == b"SELECT"]
     return written(*selects[-1]) if selects else b""

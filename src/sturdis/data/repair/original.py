@@ -1,4 +1,4 @@
-"""Repairs the `dump.rdb`, or the single file of Redis 6, that a folder's base was copied from.
+"""Repairs the original `dump.rdb` or Redis 6 AOF that a base file was copied from.
 
 The user's server loads that file, not `appendonlydir`, and may be older than the one that tests the
 repair. So the file keeps its format: docs/decisions/repair.md#the-original-file.
@@ -45,7 +45,7 @@ READS = {
 
 
 def find(folder: Path) -> str:
-    """Return the name of the file that the folder's base is a copy of; empty if none is."""
+    """Return the name of the file that the AOF base was copied from, or an empty string."""
     with unreadable(folder), rights.of_owner(folder):
         for name, base in BASES.items():
             paths = folder / name, folder / guard.FOLDER / base
@@ -72,7 +72,7 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
         new_format and old_format and new_format != old_format
     ):
         return None
-    # the scratch server has added an RDB preamble
+    # The temporary server added an RDB preamble.
     if name == guard.SINGLE_FILE and new_format and not old_format:
         return None
     try:
@@ -90,7 +90,7 @@ def rebuild(name: str, folder: RepairFolder, proven: ProvenPlan, scratch: Scratc
                 changed = _read_changed(server.link, proven.plan.resolutions)
             content = {entries[0].name: lambda: _snapshot(parts[0], changed)}
             rebuilt = scratch.folder(Manifest(entries[:1]), content)
-        # A server writes to an increment of its own, so the tested file stays as it is.
+        # The server appends to a separate incremental file, so the tested file is unchanged.
         with rebuilt.loaded() as server:
             counts = server.survey().counts(), server.keys()
     except EndedError:
@@ -122,7 +122,7 @@ def _read_changed(link: Link, resolutions: Sequence[Resolution]) -> Changed:
 
 
 def _snapshot(base: Path, changed: Changed) -> Iterator[bytes]:
-    """Yield the repaired base with the changed keys in place of their records."""
+    """Yield the repaired RDB in chunks, replacing the records of changed keys."""
     if not changed:
         yield from chunks(base)
         return
@@ -149,7 +149,7 @@ def put_back(backup: Path, folder: Path) -> None:
 
 
 def put(source: Path, place: Path) -> None:
-    """Replace a file atomically, keeping its mode and the mtime that shows its data's age.
+    """Replace a file atomically, preserving its mode and mtime (the age of its data).
 
     Raises:
         DataError: `data.not_writable` or `data.changed`.

@@ -48,19 +48,19 @@ class FilePlan:
 
 @dataclass(frozen=True)
 class UnplacedKeys:
-    """Consecutive keys of a base, which are readable although their database is not."""
+    """A run of readable keys in the base file whose database number is unknown."""
 
     keys: int
     by_prefix: Mapping[str, int]
-    """Their number by key prefix, which for BullMQ is the queue; the most frequent first."""
+    """Key counts by prefix (the queue, for BullMQ), most frequent first."""
     lowest: int
     highest: int | None
-    """The range of databases that they can be in; None if it has no upper end."""
+    """The highest database that the keys could belong to, or None if unbounded."""
 
 
 @dataclass(frozen=True)
 class Losses:
-    """The losses that the readable data reveals."""
+    """The lost jobs and keys that can be identified from the readable data."""
 
     jobs: Mapping[str, int] = field(default_factory=dict)
     """By queue, the number of jobs whose data is lost but whose ID is still readable."""
@@ -75,13 +75,13 @@ class Losses:
 
     @property
     def unplaced_keys(self) -> int:
-        """The number of keys in all those parts."""
+        """The total number of keys whose database is unknown."""
         return sum(part.keys for part in self.unplaced)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The changes of a repair, tested by loading their result."""
+    """The changes that a repair will make, verified by loading the result."""
 
     folder: str
     server: str
@@ -94,7 +94,7 @@ class Plan:
     files: tuple[FilePlan, ...]
     resolutions: tuple[Resolution, ...]
     explicit: int
-    """Pops by position that were rewritten to name their job."""
+    """The number of pop commands that were rewritten to use an explicit job ID."""
     duplicates: int
     """The number of duplicate commands or transactions that were dropped."""
     notes: tuple[Note, ...]
@@ -117,15 +117,15 @@ class Plan:
     newer: str = ""
     """A warning about newer data next to the AOF; empty if there is none."""
     unread: str = ""
-    """Why a base from a newer server was not read to its end; empty if it was."""
+    """Why a base file from a newer server could not be fully read, or an empty string."""
     original: str = ""
-    """The snapshot or single file that the base is a copy of; empty if there is none."""
+    """The `dump.rdb` or legacy AOF that the base file was copied from, if any."""
     repairs_original: bool = False
-    """Whether that file is repaired too, so that its server starts as before."""
+    """Whether the original file is also repaired, so that its server can start from it."""
 
     @property
     def is_needed(self) -> bool:
-        """Whether anything is to be repaired."""
+        """Whether a repair is needed."""
         return bool(
             self.manifest
             or not self.base.is_whole
@@ -178,7 +178,7 @@ class Draft:
     manifest: Manifest
     """The manifest after the repair."""
     contents: Mapping[bytes, Chunks | bytes]
-    """By new name, each file's content, or the old name of an unchanged file."""
+    """Maps each new filename to its content, or to the old filename if unchanged."""
     former: Mapping[bytes, bytes]
     """The old name of each file, by its new name."""
 
@@ -255,7 +255,7 @@ def make_draft(parts: FolderParts, arities: Mapping[bytes, int], *, deep: bool =
 
 
 def _settled(base: bytes, snapshot: Snapshot, parts: FolderParts, mended: MendedFiles) -> Snapshot:
-    """Use the increments as evidence for the keys of the base whose database is in doubt."""
+    """Use the incremental files to infer the database of ambiguous keys in the base file."""
     if snapshot.found is None or not snapshot.found.doubtful:
         return snapshot
     increments = Readable()
@@ -296,12 +296,12 @@ def _base_state(files: FileSet, snapshot: Snapshot | None, mended: MendedFiles) 
 
 
 def _is_misnamed(base: ManifestEntry | None) -> bool:
-    """Return whether a base of commands is named `.rdb`, which the startup guard refuses."""
+    """Return whether a non-RDB base file ends in `.rdb`, which the startup check rejects."""
     return base is not None and base.name.endswith(b".rdb")
 
 
 def _ensure_increment(files: FileSet) -> FileSet:
-    """Return the set, with an empty increment added if it has none."""
+    """Add an empty incremental file to the set if it has none."""
     if files.increments:
         return files
     number = files.base.sequence if files.base else 1
@@ -327,7 +327,7 @@ def safe_cut(draft: Draft) -> tuple[Manifest, Mapping[bytes, Chunks | bytes]] | 
 
 
 def file_plans(draft: Draft, sizes: Mapping[bytes, int]) -> Iterator[FilePlan]:
-    """Yield the plan of each file; `sizes` are those of the new files, in bytes."""
+    """Yield a plan for each file, given the sizes of the new files in bytes."""
     new = {old: name for name, old in draft.former.items()}
     for file in draft.mending.files:
         becomes = new[to_bytes(file.name)]
@@ -353,7 +353,7 @@ def but_torn_ends(draft: Draft) -> Mapping[bytes, Chunks | bytes]:
 
 
 def read_over(file: mending.MendedFile, becomes: str) -> FilePlan:
-    """Return the plan of a file whose wrong bytes a server ignores."""
+    """Build the plan for a file whose corrupt bytes are ignored by the server."""
     dropped = tuple(gap for gap in file.gaps if gap.kind is not GapKind.CORRUPT)
     corrected = len(file.gaps) - len(dropped) + len(file.corrections)
     return FilePlan(
@@ -366,7 +366,7 @@ _JOB_ID = re.compile(rb":([0-9]{1,%d})(?=\r\n|[:\"])" % LONGEST_ID)
 
 
 def named_ids(lost: Sequence[bytes], bases: Sequence[bytes]) -> dict[bytes, set[bytes]]:
-    """Return the job IDs that the lost bytes mention, by queue prefix."""
+    """Return the job IDs found in damaged data, grouped by queue prefix."""
     ids_by_queue: dict[bytes, set[bytes]] = {base: set() for base in bases}
     lengths = {len(base) for base in bases}
     for chunk in lost:

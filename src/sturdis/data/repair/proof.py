@@ -1,4 +1,4 @@
-"""Plans a repair: finds a draft (a candidate repair) that loads, corrects its jobs, tests it."""
+"""Plans a repair by finding a candidate that loads, fixing its jobs, and verifying it."""
 
 import os
 import re
@@ -40,7 +40,7 @@ _UNKNOWN_COMMAND = "Unknown command"
 
 @dataclass(frozen=True)
 class ProvenPlan:
-    """A plan, and the tested files that carry it out."""
+    """A repair plan, together with the verified files to install."""
 
     plan: Plan
     manifest: Manifest
@@ -57,14 +57,14 @@ class _Outcome(NamedTuple):
 
 
 class Planner:
-    """Finds a draft that a server loads, and the commands that make its queues consistent.
+    """Finds a candidate repair that loads, and the commands to make its queues consistent.
 
     Args:
-        folder: The folder that is repaired.
-        contents: Its files.
-        scratch: The scratch servers that load the drafts.
+        folder: The data directory to repair.
+        contents: The files in that directory.
+        scratch: Runs temporary servers to test each candidate.
         tell: Progress callback.
-        database: The database for keys of the base whose database is unknown.
+        database: The database to assume for base file keys whose database is unknown.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class Planner:
             yield self._draft(first)
 
     def _prove_best_variant(self, draft: Draft) -> ProvenPlan:
-        """Test a draft; if that casts doubt on its byte corrections, also test it without them.
+        """Verify a candidate repair, retrying without byte corrections if it looks wrong.
 
         A truncated command can look like one with a wrong argument count.
 
@@ -213,7 +213,7 @@ class Planner:
         return deep_plan or self._proven_plan(draft, scratch, (survey, survey), _Outcome())
 
     def _plan_rewrite(self, draft: Draft) -> ProvenPlan | None:
-        """Plan to let a server load and rewrite the files as they are; None if that loses data."""
+        """Plan an AOF rewrite from the unmodified files, or return None if it would lose data."""
         self._report_step("loading the unmodified files")
         files = draft.parts.files
         scratch = self._scratch_folder(Manifest(files.loaded), repair_plan.but_torn_ends(draft))
@@ -258,7 +258,7 @@ class Planner:
     def _prove_deep(
         self, draft: Draft, survey: QueueSurvey, signs: tuple[str, ...]
     ) -> ProvenPlan | None:
-        """Plan a repair of damage with valid syntax, such as duplicated writes; else None."""
+        """Try to plan a repair for syntactically valid damage, such as duplicated writes."""
         self._report_step("checking each command")
         deep = self._draft(draft.parts.files, deep=True)
         if not deep.mending.duplicates and not any(survey.doubled()) and not any(survey.taken()):
@@ -284,7 +284,7 @@ class Planner:
         try:
             after = self._prove(draft, scratch, resolved)
         except DataError:
-            scratch.remove()  # another draft needs the room
+            scratch.remove()  # free disk space for the next candidate
             raise
         return self._proven_plan(draft, scratch, (before, after), _Outcome(resolved, losses, signs))
 
@@ -303,7 +303,7 @@ class Planner:
             raise self._load_error(str(error)) from error
 
     def _newer_part(self, draft: Draft) -> str:
-        """Describe the part of an intact base that only a newer server reads; empty if none."""
+        """Describe any content of an intact base file that needs a newer server, or return ""."""
         base = draft.parts.files.base
         if base is None or base.name not in self._contents.verdicts:
             return ""
@@ -322,7 +322,7 @@ class Planner:
         return self._scratch.folder(manifest, sources)
 
     def _survey_truncated(self, draft: Draft) -> QueueSurvey | None:
-        """Survey the queues after truncating at the first damage; None if that does not load."""
+        """Scan the queues after truncating at the first damage, or return None if loading fails."""
         cut = repair_plan.safe_cut(draft)
         if cut is None:
             return None
@@ -337,7 +337,7 @@ class Planner:
             scratch.remove()
 
     def _prove(self, draft: Draft, scratch: ScratchFolder, resolved: Resolved) -> QueueSurvey:
-        """Append the corrections and a test write, reload, and require the same jobs.
+        """Apply the corrections and a test write, then check that the jobs survive a restart.
 
         The result must also contain everything readable in the files. Afterwards the last file of
         `scratch` ends with the corrections, without the test write.
@@ -463,6 +463,6 @@ class Planner:
 
 
 def _last_log_line(log: str) -> str:
-    """Return the last line of a server's log without process, time and a command's arguments."""
+    """Return the last server log line, stripped of its PID, timestamp and command arguments."""
     last = (log.splitlines() or [""])[-1]
     return _LOG_PREFIX.sub("", last).partition(", with args beginning with")[0]

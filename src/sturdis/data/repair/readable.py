@@ -1,4 +1,4 @@
-"""The invariant of every repair: everything still readable in the files is in the result.
+"""Verifies that a repair preserves all data that is still readable.
 
 The files are read a second time, command by command and record by record, to find the last state of
 each key and job. A server that has loaded the result must agree. This catches a wrong choice of
@@ -31,7 +31,7 @@ _WRITING = frozenset(
     b"APPEND DECR DECRBY GEOADD HINCRBY HINCRBYFLOAT HMSET HSET HSETNX INCR INCRBY INCRBYFLOAT "
     b"LPUSH MSET PFADD RPUSH SADD SETNX SETRANGE XADD ZADD".split()
 )
-"""Commands after which the key exists, whatever it held before."""
+"""Commands that always leave their key in existence."""
 
 _EXPIRING = frozenset(b"EXPIRE EXPIREAT GETEX PEXPIRE PEXPIREAT PSETEX SETEX".split())
 _EXPIRY = frozenset((b"EX", b"EXAT", b"KEEPTTL", b"PX", b"PXAT"))
@@ -47,12 +47,12 @@ AT_ONCE = 1_000
 """Keys per request to the server."""
 
 Existing = Callable[[int, Sequence[bytes]], frozenset[bytes]]
-"""Returns those of the given keys that exist in a database."""
+"""A callback that returns which of the given keys exist in a database."""
 
 
 @dataclass
 class Readable:
-    """The expected state of keys and jobs, from the increments and the base."""
+    """The expected state of keys and jobs, based on the base and incremental files."""
 
     keys: dict[int, dict[bytes, Last]] = field(default_factory=dict)
     """The last state of each key, by database."""
@@ -63,10 +63,10 @@ class Readable:
     flushed: set[int] = field(default_factory=set)
     """Flushed databases, whose keys in the base no longer count."""
     is_certain: bool = True
-    """Whether nothing moved or removed whole databases or slots."""
+    """False if a command moved or removed whole databases or slots."""
 
     def read(self, text: bytes, kept: Iterable[Span]) -> None:
-        """Read the intact regions of the next increment."""
+        """Read the intact regions of the next incremental file."""
         for number, span in enumerate(kept):
             db = None if number else 0
             for unit in units(text, span.start, span.end):
@@ -150,7 +150,7 @@ class Readable:
         )
 
     def again(self, now: QueueSurvey) -> Iterator[str]:
-        """Name each job that was finished or removed, and would run again."""
+        """Yield the names of finished or removed jobs that would run again."""
         for queue in now.queues:
             for job, places in queue.places().items():
                 last = self.told.get(Job(queue.db, queue.base, job))

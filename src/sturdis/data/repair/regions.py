@@ -26,7 +26,7 @@ BEHIND = 4 << 20
 """How far back to search for the original of a duplicated region, in bytes."""
 
 SAMPLE = 64
-"""Bytes after a gap that are searched for earlier in the file, to detect a duplicate."""
+"""Size of the sample after a damaged range that is used to detect duplicated data."""
 TRIES = 16
 """Maximum number of earlier occurrences of that sample that are compared in full."""
 STEP = 1 << 14
@@ -34,7 +34,7 @@ STEP = 1 << 14
 
 
 def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
-    """Return the end of the duplicated units after a gap; None if they are no duplicate.
+    """Return the end offset of duplicated commands after a gap, or None if there are none.
 
     A copy of [a, b) inserted at b breaks the unit that spans b: units are intact up to `end`, and
     again from `start`. It counts as a copy only if the entire region occurs twice, including the
@@ -60,9 +60,9 @@ def end_of_copy(text: bytes, end: int, start: int, least: int) -> int | None:
 
 
 def repeats(text: bytes, start: int, end: int) -> Iterator[tuple[int, int]]:
-    """Yield each range of an intact region that repeats the units directly before it.
+    """Yield the ranges in an intact region that duplicate the preceding commands.
 
-    A repeated transaction with an event proves it, because event IDs are unique.
+    Event IDs are unique, so a repeated transaction that adds an event must be a duplicate.
     """
     first_offsets: dict[int, int] = {}
     bounds: list[int] = []
@@ -117,7 +117,7 @@ Text = bytes
 
 CHUNK = 1 << 20
 ENOUGH_UNITS = 8
-"""Consecutive valid commands after which a region counts as real, whatever follows it."""
+"""Number of consecutive valid commands needed to accept a region as intact."""
 
 _CANDIDATE = re.compile(
     rb"\*[1-9][0-9]{0,6}\r\n\$[1-9][0-9]?\r\n[A-Za-z]|\$(?P<size>[0-9]{1,9})\r\n|#TS:"
@@ -212,7 +212,7 @@ def part(
 
 @dataclass(frozen=True)
 class _Reader:
-    """A file, and the commands that are valid in it."""
+    """Scans a file for valid commands."""
 
     text: Text
     arities: Mapping[bytes, int]
@@ -231,7 +231,7 @@ class _Reader:
         return replace(run, scan=replace(run.scan, safe_end=at, fault=at), command=at)
 
     def correct(self, end: int, run: Run) -> Correction | None:
-        """Correct the byte that stopped the scan `run`; None unless it is a single wrong byte."""
+        """Fix the byte that stopped a scan, or return None if it is not a single-byte error."""
         text: object = self.text
         if run.scan.tail is not Tail.CORRUPT or not isinstance(text, mmap.mmap):
             return None
@@ -245,7 +245,7 @@ class _Reader:
 
 
 def put(text: Text, corrections: Sequence[Correction], *, right: bool) -> None:
-    """Reapply the corrections, or revert them; in place, if `text` is an mmap."""
+    """Apply or revert byte corrections in place. Does nothing unless `text` is an mmap."""
     mapped: object = text
     if isinstance(mapped, mmap.mmap):
         for fix in corrections if right else reversed(corrections):
@@ -281,7 +281,7 @@ def _classify_gap(text: Text, gap: Span, run: Run) -> GapKind:
 
 
 class _Search:
-    """Finds the next intact units after damage.
+    """Finds the next intact command or transaction after a damaged range.
 
     `run` is the scan that the damage stopped, and `end` the offset up to which the file is intact.
     """
@@ -298,7 +298,7 @@ class _Search:
         """End of the last EXEC of a damaged transaction."""
 
     def next(self) -> tuple[int, Run] | None:
-        """Return the offset and scan of the next intact units; None if there are none."""
+        """Return the offset and scan result of the next intact region, or None."""
         at = self._search_start()
         while match := _CANDIDATE.search(self._text, at):
             at = match.start()
@@ -316,7 +316,7 @@ class _Search:
         return None
 
     def _search_start(self) -> int:
-        """Return where to search from; commands before the damage belong to its transaction."""
+        """Return the offset to search from, skipping the start of the damaged transaction."""
         text, command = self._text, max(self._end, self._command)
         if exec_ := EXEC.match(text, command):
             self._exec_end = exec_.end()
@@ -346,7 +346,7 @@ class _Search:
         return _MULTI.search(self._text, start, end) is not None
 
     def _is_real(self, start: int, run: Run) -> bool:
-        """Return whether real units begin at `start`, rather than commands embedded in a value."""
+        """Return whether `start` begins a real command rather than one embedded in a value."""
         end = start + run.scan.safe_end
         if end == start:
             return False
@@ -382,7 +382,7 @@ def selected(text: bytes) -> set[int]:
 
 
 SEVERAL = -1
-"""Stands for the database of a key prefix that occurs in more than one."""
+"""Placeholder for a key prefix that appears in more than one database."""
 
 
 class Databases:

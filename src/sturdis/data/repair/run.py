@@ -1,4 +1,4 @@
-"""`repair`: inspect a damaged folder, plan, test the result on a server, ask, back up, swap."""
+"""Implements `repair`: plans and verifies a fix, then backs up and replaces the files."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -30,18 +30,17 @@ def repair(
     tell: Callable[[CopyProgress], None] = lambda _step: None,
     assume_database: int | None = None,
 ) -> Repaired:
-    """Repair the append-only file of a data folder that no server uses.
+    """Repair the append-only file in a stopped server's data directory.
 
     Args:
-        data: The folder, which holds `appendonlydir/`.
-        agree: Called with the tested plan before anything is changed; returns whether to continue.
-        dry_run: Only plan; the folder is not changed, and `agree` is not called.
-        server: The server binary that tests the result; None: the folder's last one, else an
-            installed one that reads its base.
-        keep: Where to back up the folder first; None: `<data>.before-repair-<time>`.
+        data: The directory that contains `appendonlydir/`.
+        agree: Called with the tested plan before any change. Returns whether to continue.
+        dry_run: Only build the plan, without changing anything or calling `agree`.
+        server: The server binary for testing the result. Defaults to the binary that last
+            used the directory, or else an installed one that can read the base file.
+        keep: Where to back up the directory. Defaults to `<data>.before-repair-<time>`.
         tell: Progress callback.
-        assume_database: The database for keys whose database the files no longer show. None
-            leaves them out.
+        assume_database: The database for keys whose database is unknown, or None to drop them.
 
     Raises:
         DataError: The folder cannot be repaired or changed; nothing was. `data.not_proven`: no
@@ -81,7 +80,7 @@ def _install(
     folder.hold()
     folder.settle()
     folder.copy_whole(tell)
-    # These go first: after the swap, a second run would find nothing to repair.
+    # Replace these first, because after the swap a rerun would find nothing to repair.
     for name, path in originals.items():
         original.put(path, folder.path / name)
     stay = {os.fsdecode(entry.name) for entry in proven.manifest.entries}
@@ -139,7 +138,7 @@ def _choose_server(requested: str | None, contents: FolderContents, data: Path) 
 def _any_reader(base: servers.Format | None) -> Server | None:
     """Return any installed server that reads this RDB format; None if there is none.
 
-    An untested release will do, because the repair is verified by loading its result.
+    An untested version is acceptable, because the repair is verified by loading its result.
     """
     readers = (server for server in binaries.installed() if base and servers.reads(server, base))
     return next(readers, None)

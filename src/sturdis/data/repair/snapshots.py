@@ -1,7 +1,7 @@
-"""The RDB at the start of a base: intact, corrected with its checksum, or salvaged by record.
+"""Verifies the RDB in an AOF base file, and corrects or salvages it if damaged.
 
-Most of a damaged RDB is readable. Lost keys are named, and records whose database is ambiguous are
-not assigned to one: docs/decisions/repair.md#snapshots.
+Most of a damaged RDB is usually readable. Lost keys are reported, and records are left out if their
+database is ambiguous. See docs/decisions/repair.md#snapshots.
 """
 
 import mmap
@@ -100,7 +100,7 @@ def examine(text: bytes, verdict: Verdict) -> Snapshot:
 
 
 def take_apart(text: bytes) -> Snapshot:
-    """Salvage the records of an RDB that no server loads."""
+    """Salvage the readable records from an RDB that cannot be loaded."""
     salvaged = salvage.salvage(text)
     if not len(text):
         return Snapshot(BaseState.LOST, 0, salvaged)

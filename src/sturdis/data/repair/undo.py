@@ -101,7 +101,7 @@ def _backup_aof(folder: RepairFolder, backup: Path) -> Path:
 
 
 def _is_new(folder: RepairFolder, name: str, path: Path) -> bool:
-    """Return whether the folder lacks a file.
+    """Return whether a file is missing from the data directory.
 
     Raises:
         DataError: `data.changed`: it has a different file of that name.

@@ -11,7 +11,7 @@ from sturdis.model.aof.resp import Words
 from sturdis.model.aof.scan import NAME_BYTES
 
 _BLOCK = 1 << 16
-"""Bytes that are split into lines at once."""
+"""Number of bytes to split into lines at a time."""
 
 _size_line = tuple(b"$%d" % size for size in range(4096)).__getitem__
 """Return the `$LENGTH` line for a length; longer arguments take the slow path."""
@@ -37,7 +37,7 @@ class Unit(NamedTuple):
 
 
 def units(text: bytes, start: int, end: int) -> Iterator[Unit]:
-    """Yield the units of an intact region, without annotations."""
+    """Yield the commands and transactions in an intact region, skipping annotations."""
     multi_start: int | None = None
     queued: list[Command] = []
     for command in commands(text, start, end):
@@ -195,14 +195,14 @@ EXEC = re.compile(rb"\*1\r\n\$4\r\n(?i:EXEC)\r\n")
 _MULTI_OR_EXEC = re.compile(rb"\*1\r\n\$(?:5\r\n(?i:MULTI)|4\r\n(?i:EXEC))\r\n")
 
 NEAR = 1 << 20
-"""How far before damage to search for a command that is part of it, in bytes."""
+"""How many bytes to search backward from damage for a corrupted command."""
 
 FEWEST = 2
-"""Occurrences from which an unknown command name counts as real: bit flips do not repeat."""
+"""An unknown command that occurs this often is considered real, as bit flips do not repeat."""
 
 
 class Others:
-    """Decides whether an unknown name is a real command, of a module or a newer server.
+    """Distinguishes corrupt command names from commands of modules or newer servers.
 
     Such commands are kept, or a module's data would be lost; a server that lacks them rejects the
     result. A name that occurs only once counts as damage in two cases: it differs from a known name

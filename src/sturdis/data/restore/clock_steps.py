@@ -1,6 +1,7 @@
-"""Maps a time to a restore point when the archiver's clock was set back at some time.
+"""Maps a time to a restore point when the backup host's clock has jumped backward.
 
-The times in the archive are then not those of the writes: docs/decisions/archive.md#clocks.
+After a jump, backup timestamps differ from the actual write times. See
+docs/decisions/archive.md#clocks.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,7 +34,7 @@ class _Point(Struct, frozen=True):
 
 
 def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTime | AtOffset, str]:
-    """Return the point that a time most likely means, and a warning if there is any doubt.
+    """Return the most likely restore point for a time, with a warning if it is ambiguous.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -43,7 +44,7 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
     steps = stamps.steps(store)
     before, after = _around(store, restorable, time_ms)
     for step in reversed(steps):
-        # The times catch up with the clock well within twice the step.
+        # Timestamps realign with the clock well within twice the size of the jump.
         is_within = step.clock_ms <= time_ms <= 2 * step.time_ms - step.clock_ms
         if is_within and (later := _by_clock(store, restorable, step, time_ms)):
             warning = (
@@ -71,7 +72,7 @@ def correct(store: Store, chains: Sequence[Chain], wanted: AtTime) -> tuple[AtTi
 def _around(
     store: Store, restorable: Sequence[Chain], time_ms: int
 ) -> tuple[_Point | None, _Point | None]:
-    """Return the last point up to a time of the archive, and the first one after it."""
+    """Return the last point at or before a backup timestamp, and the first point after it."""
     before = None
     for point in _points(store, restorable, time_ms):
         if point.stamp.time_ms > time_ms:
@@ -96,7 +97,7 @@ def _by_clock(
 
 
 def _points(store: Store, restorable: Sequence[Chain], since_ms: int) -> Iterator[_Point]:
-    """Yield the intact points in order, beginning at or shortly before a time of the archive."""
+    """Yield intact restore points in order, starting at or shortly before `since_ms`."""
     begun = sum(chain.snapshots[0].time_ms <= since_ms for chain in restorable)
     for chain in restorable[max(0, begun - 1) :]:
         start = max(0, sum(entry.place.time_ms <= since_ms for entry in chain.segments) - 2)

@@ -1,6 +1,7 @@
-"""Downloads and verifies the objects of a restore point, as the files of an append-only folder.
+"""Downloads and verifies a restore point, writing it out as AOF files.
 
-The server loads them meanwhile: docs/decisions/archive.md#loading-while-it-is-fetched.
+The server loads the files during the download. See
+docs/decisions/archive.md#loading-while-it-is-fetched.
 """
 
 import contextlib
@@ -68,11 +69,11 @@ class Fetched(Struct, frozen=True):
     """The time of its last write."""
     segments: int
     is_latest: bool
-    """Whether the archive has nothing later."""
+    """Whether this is the latest point in the backup."""
     left_out: tuple[str, ...] = ()
-    """Keys and other data that only a newer server can hold, and that the files lack."""
+    """Keys and other data that were omitted because they require a newer server."""
     idempotent_streams: tuple[str, ...] = ()
-    """Streams that the files hold without the records of XADD IDMP."""
+    """Streams that were restored without their XADD IDMP records."""
 
 
 class Fetching:
@@ -95,11 +96,11 @@ class Fetching:
         """Download enough of the snapshot for a server to start.
 
         Args:
-            store: The archive's store.
-            selection: The objects of the restore point.
-            parts: The folder of the files, which is empty.
-            tell: Called with the progress.
-            for_any_user: Whether the files must load whatever the user `default` may do.
+            store: The backup location.
+            selection: The objects that make up the restore point.
+            parts: An empty directory for the AOF files.
+            tell: Called with progress updates.
+            for_any_user: Make the files loadable regardless of the `default` user's ACL.
         """
         self._for_any_user = for_any_user
         self._translator: Translator | None = None
@@ -171,8 +172,8 @@ class Fetching:
 def without_transactions(body: bytes) -> bytes:
     """Strip MULTI and EXEC from a part of the stream that holds only complete commands.
 
-    A server that loads a transaction skips what its user `default` may not run:
-    docs/decisions/persistence.md#transactions-at-a-restart.
+    When loading a transaction, the server skips commands that the `default` user is not allowed to
+    run. See docs/decisions/persistence.md#transactions-at-a-restart.
     """
     if resp.MULTI not in body:
         return body
@@ -200,7 +201,7 @@ def is_ahead(done: int, size: int, seconds: float) -> bool:
 def gate(path: Path) -> Iterator[Callable[[], None]]:
     """Block a server that opens `path` until the yielded function is called.
 
-    The file is a pipe, which has no size: a server takes it for an empty increment.
+    The file is a FIFO with size 0, so the server treats it as an empty incremental file.
     """
     os.mkfifo(path, 0o600)
     with contextlib.ExitStack() as descriptors:

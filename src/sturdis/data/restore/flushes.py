@@ -1,4 +1,4 @@
-"""Decides which flush `before:flushall` means: the last one that deleted jobs."""
+"""Resolves `before:flushall` to the most recent flush that deleted jobs."""
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
@@ -54,7 +54,7 @@ def choose(
 
 
 def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
-    """Yield the flushes of a chain whose databases have had no job since an earlier flush."""
+    """Yield flushes of databases that have received no jobs since an earlier flush."""
     flushed: set[int | None] = set()  # None: all databases
     refilled: set[int] = set()
     for unit in units:
@@ -76,6 +76,9 @@ def of_empty_databases(units: Iterable[Unit]) -> Iterator[Identity]:
 
 
 def _may_add_job(write: Write) -> bool:
-    """Every release of Bull and BullMQ writes `timestamp` into the hash of a new job."""
+    """Return whether a write may create a job.
+
+    All versions of Bull and BullMQ set `timestamp` in the hash of a new job.
+    """
     _db, name, words = write
     return name == b"RESTORE" or (name in (b"HSET", b"HMSET") and b"timestamp" in words[2::2])

@@ -1,4 +1,4 @@
-"""Restores the data folder of `up --archive` if it is found empty."""
+"""Restores an empty data directory from its backup when `up --archive` starts."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -21,20 +21,20 @@ from sturdis.model.commands import PLAIN
 def heal(
     folder: Path, address: str, tell: Callable[[CopyProgress], None], server: str | None = None
 ) -> Restored | None:
-    """Restore the latest point of an archive into a data folder without data.
+    """Restore the latest backup into a data directory, if the directory has no data.
 
     Args:
-        folder: The data folder; one with data is left alone, whatever the store says.
-        address: The store's address.
-        tell: Called with the progress.
-        server: The scratch server; None picks an installed one.
+        folder: The data directory. It is never modified if it already has data.
+        address: The backup location.
+        tell: Called with progress updates.
+        server: The binary for the temporary server. Defaults to an installed one.
 
     Returns:
         None if there was nothing to restore.
 
     Raises:
-        ArchiveError: `archive.not_ours`; `archive.none`: it has vanished; the store cannot be
-            reached, and a server that started empty would look healthy.
+        ArchiveError: The backup belongs to another server (`archive.not_ours`), is missing
+            (`archive.none`), or is unreachable. Starting empty would hide the data loss.
         DataError: As for `restore`.
     """
     if (folder / guard.FOLDER).exists():
@@ -78,7 +78,10 @@ def heal_group(
 
 
 def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError) -> ArchiveError:
-    """Return the error for damage. An earlier point needs consent, as its jobs may have run."""
+    """Build the error for a damaged backup.
+
+    An earlier point is never restored automatically, because its jobs may have run since.
+    """
     into = ("--into", str(folder), *(("--server", server) if server else ()))
     if isinstance(error, AfterDamageError):
         why = error.why
@@ -104,7 +107,7 @@ def _damaged(folder: Path, address: str, server: str | None, error: ArchiveError
 def _not_ours(folder: Path, address: str, *, was_here: bool) -> ArchiveError:
     restore = PLAIN.sturdis("restore", address, "--into", str(folder))
     do = f"use an empty backup location, or restore this backup explicitly:\n  {restore}"
-    if was_here:  # the latest point is of a later server
+    if was_here:  # another server has written to the backup since
         chains = PLAIN.sturdis("archive", "list", address)
         do = (
             f"use an empty backup location, or list the time range of each server:\n  {chains}\n"

@@ -18,7 +18,7 @@ from sturdis.model.spec import Spec
 from sturdis.model.spec.rules import archive_advice
 
 START_SECONDS = 300.0
-"""Longest wait for the pod: a new node may have to start, and pull both images."""
+"""Pod startup timeout, long enough to start a new node and pull both images."""
 
 POLL_SECONDS = 0.2
 
@@ -30,7 +30,7 @@ STARTING = ("ContainerCreating", "PodInitializing")
 
 @dataclass(frozen=True)
 class Task:
-    """A pod that is ready for its command."""
+    """A temporary pod that is ready to run a Sturdis command."""
 
     cluster: Cluster
     pod: Ref
@@ -46,7 +46,9 @@ class Task:
         *,
         terminal: bool,
     ) -> int:
-        """Run `sturdis WORDS`, and return its exit status; arguments as for `attach_program`.
+        """Run `sturdis` in the pod and return its exit code.
+
+        See `attach_program` for the arguments.
 
         Raises:
             ClusterError: The user may not do that, or the connection broke.
@@ -93,13 +95,13 @@ class Task:
 def task(
     cluster: Cluster, spec: Spec, environ: Mapping[str, str], *, with_server: bool
 ) -> Iterator[Task]:
-    """Start a pod like the archiver's, and delete it when the block ends.
+    """Start a temporary pod based on the backup deployment, and delete it on exit.
 
     Args:
-        cluster: The cluster.
-        spec: Names the deployment; all else is read from its objects.
-        environ: Variables for the command.
-        with_server: Whether the pod gets the deployment's server program, and memory for its data.
+        cluster: The Kubernetes cluster.
+        spec: Identifies the deployment. All other settings are read from the cluster.
+        environ: Environment variables for the command.
+        with_server: Whether to give the pod the server binary and enough memory for the data.
 
     Raises:
         ArchiveError: `archive.none`: the deployment has no archiver.
@@ -120,7 +122,7 @@ def task(
         image = manifest["spec"]["containers"][0]["image"]
         yield Task(cluster, ref, task_pod.archived_by(archiver), image)
     finally:
-        with signals.ignored(), suppress(ClusterError):  # else it ends by itself, after hours
+        with signals.ignored(), suppress(ClusterError):  # if this fails, it exits in a few hours
             cluster.delete(ref)
 
 
@@ -143,7 +145,7 @@ def _await_running(cluster: Cluster, ref: Ref) -> None:
 
 
 def failure(pod: Manifest) -> str:
-    """Return why a pod cannot start; empty if it still may."""
+    """Return why a pod failed to start, or an empty string if it has not failed."""
     status = pod.get("status") or {}
     for container in (
         *status.get("initContainerStatuses", ()),

@@ -1,4 +1,4 @@
-"""Prepares restored queues before workers connect: raises id counters, and pauses."""
+"""Advances ID counters and pauses restored queues before workers connect."""
 
 from collections.abc import Iterable, Iterator
 
@@ -14,8 +14,8 @@ FORGET_MOVE = Resolution(
 )
 """Deletes the key of an unfinished migration.
 
-`migrate` would otherwise take the restored server for its source or target, and close the other.
-"""
+Otherwise `migrate` would mistake the restored server for its source or target, and make the other
+server read-only."""
 
 
 def drop_staging(databases: Iterable[int]) -> list[Resolution]:

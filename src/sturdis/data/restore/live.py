@@ -34,7 +34,7 @@ Proxies and port-forward are slow to pass on a disconnect.
 
 
 def require_unused(link: Link, address: Address) -> None:
-    """Refuse a server that has keys, or clients that could take jobs while they arrive.
+    """Check that a server has no keys, and no clients that could take jobs mid-restore.
 
     Raises:
         TargetError: `target.in_use`, `target.not_allowed`, `target.refused`.
@@ -129,7 +129,7 @@ def _has_stamp(link: Link) -> bool:
 
 
 def release_at(link: Link) -> Release | None:
-    """Return a server's release; None if INFO is refused or it only imitates Redis."""
+    """Return the server's version, or None if INFO is denied or it only emulates Redis."""
     fields = client.info(link, "server")
     if isinstance(fields, Unseen) or servers.other_product(fields):
         return None
@@ -182,11 +182,11 @@ class Copying:
     """Copies all keys and functions from one server to another.
 
     Args:
-        source: A server whose keys do not change.
-        target: A server that was empty.
-        address: That of the target, for errors.
-        tell: Called with how many keys were copied.
-        dialect: How to copy by value; None uses DUMP and RESTORE.
+        source: The server to copy from. Its keys must not change during the copy.
+        target: An empty server to copy to.
+        address: The target's address, for error messages.
+        tell: Called with the number of keys copied.
+        dialect: The dialect for copying by value, or None to use DUMP and RESTORE.
     """
 
     def __init__(
@@ -204,7 +204,7 @@ class Copying:
         self._tell = tell
 
     def run(self, databases: Sequence[int], total: int) -> None:
-        """Copy everything. After a failure the copied keys are removed, unless others changed them.
+        """Copy all data. On failure, delete the copied keys unless a client has changed them.
 
         Raises:
             TargetError: `target.refused`; `target.in_use`; `target.lost`.
@@ -229,7 +229,7 @@ class Copying:
         # An expiring hash field is reported like a change by another client.
         can_detect = not (isinstance(keyspace_info, Unseen) or replies.fields_expire(keyspace_info))
         for db in databases:
-            with signals.deferred():  # a reply that nobody reads would be taken for the next
+            with signals.deferred():  # an unread reply would desynchronize the connection
                 transfer.select(db, db)
             batches = transfer.batches()
             is_last = False
@@ -267,7 +267,7 @@ class Copying:
             loaded.append(name)
 
     def _undo(self, foreign: ForeignChanges, log: KeyLog) -> str:
-        """Remove the keys that nobody else has changed, and return the outcome as a sentence."""
+        """Delete the copied keys that no client has changed, and return a status message."""
         remaining = log.count
         try:
             for db, keys in log:
@@ -281,7 +281,7 @@ class Copying:
         return "what was written there is removed again"
 
     def _remove(self, keys: Sequence[bytes], foreign: ForeignChanges) -> int:
-        """Remove keys unless others have changed them, and return how many."""
+        """Delete the keys that no other client has changed, and return the count."""
         pending = list(keys)
         while pending:
             self._target.call("WATCH", *pending)
@@ -294,6 +294,6 @@ class Copying:
             *_queued, removed = self._target.call_all([("MULTI",), ("UNLINK", *pending), ("EXEC",)])
             if isinstance(removed, ErrorReply):
                 return 0
-            if removed is not None:  # else one was changed since WATCH
+            if removed is not None:  # None means that a key changed after WATCH
                 return len(pending)
         return 0

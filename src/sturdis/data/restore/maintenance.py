@@ -1,4 +1,4 @@
-"""One round of maintenance: run a test restore, add a snapshot, and prune.
+"""Runs a maintenance cycle: a restore test, a new snapshot, and pruning.
 
 data/archive/stream/writer/maintenance.py runs this module as a child process.
 """
@@ -31,7 +31,7 @@ from sturdis.model.facts import Unseen
 from sturdis.text import invocation, units
 
 MEMORY_MARGIN = 1.25
-"""Available memory that a scratch server needs, as a multiple of the live server's."""
+"""Free memory needed for a temporary server, as a multiple of the live server's usage."""
 
 RECENT_SECONDS = merging.KEPT_SECONDS / 6
 """How long the test restore's listing may be reused. Merged segments are deleted later."""
@@ -41,13 +41,13 @@ NO_SCRATCH_SERVER = ("server.missing", "data.newer_server", "target.not_allowed"
 
 
 def maintain(request: Round) -> Outcome:
-    """Run one round. A snapshot and pruning follow only if the test restore passes."""
+    """Run a restore test and, if it passes, take a snapshot and prune old data."""
     outcome, store = Outcome(), open_store(request.store)
     try:
         with Link(request.server) as link:
             _require_memory(link)
             now_ms = prove.earlier_clock(link)
-            # The archiver reports lost jobs, and pruning keeps them: they need not stop snapshots.
+            # Lost jobs need not block snapshots: they are reported elsewhere and never pruned.
             live = prove.measure(link, request.store, with_losses=False)
         program, listed_at = request.policy.server, time.monotonic()
         proof, proven = prove.restore_and_compare(live, request.store, program)
@@ -60,13 +60,13 @@ def maintain(request: Round) -> Outcome:
             outcome.snapshot_offset = made.offset
             outcome.renewed = Renewed(made.time_ms, made.size) if made.size else None
         finally:
-            if request.policy.keep is not None:  # the snapshot that was proven always stays
+            if request.policy.keep is not None:  # always keep the tested snapshot
                 since = min(now_ms - round(1000 * request.policy.keep), proven.time_ms)
                 outcome.removed = _prune(store, since)
     except SturdisError as error:
         outcome.failed = MaintenanceFailed(error.what, error.why, error.do)
         if error.code in prove.DAMAGE:
-            if outcome.proven:  # else the proof has recorded it
+            if outcome.proven:  # otherwise the restore test has already recorded it
                 damage.recheck_after(store, error)
             outcome.is_damaged = outcome.needs_full_resync = True
         elif outcome.proven is None:
@@ -90,7 +90,7 @@ def _has_writes_since_snapshot(store: Store) -> bool:
 
 
 def _require_memory(live: Link) -> None:
-    """Refuse to start a scratch server that could get the live one killed.
+    """Check that a temporary server can start without getting the live one OOM-killed.
 
     Raises:
         ServerError: `server.missing`.
@@ -124,7 +124,7 @@ def _available_memory() -> int | None:
 
 def main() -> None:
     """Read a `Round` from standard input, and print its `Outcome`."""
-    # A parent that was started before an upgrade names its classes by their former paths.
+    # A parent process started before an upgrade pickles classes under their old import paths.
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         request = pickle.load(sys.stdin.buffer)  # noqa: S301  from the parent process
     if debug_log.is_requested():

@@ -1,7 +1,6 @@
-"""Parses restore points, and selects the objects of an archive that one needs.
+"""Parses restore points, and selects the backup objects needed to restore them.
 
-A chain is a snapshot and the unbroken replication stream after it, stored in numbered segments. An
-accident is a bulk deletion of jobs, such as a flush or a drain.
+A chain is a snapshot plus the continuous replication stream after it, stored in numbered segments.
 """
 
 import re
@@ -23,14 +22,14 @@ FORMS = (
     "latest, a time such as 14:02 or '2026-12-17 14:02 UTC', '10m ago', epoch milliseconds, "
     "before:obliterate (drain, clean, del, flushdb, flushall), or a position"
 )
-"""The forms of a restore point, for help texts."""
+"""The accepted restore point formats, for help text."""
 
 EPOCH_SECONDS, EPOCH_MS = range(10**9, 10**10), range(10**12, 10**13)
 """Numbers that can be Unix times: the years 2001 to 2286."""
 
 
 class Latest(Struct, frozen=True):
-    """The end of the archive."""
+    """The most recent point in the backup."""
 
 
 class AtTime(Struct, frozen=True):
@@ -44,7 +43,7 @@ class AtOffset(Struct, frozen=True):
 
     offset: int
     history: str = ""
-    """Prefix of the replication ID; may be empty if only one of them has the offset."""
+    """Replication ID prefix. May be empty if the offset is unambiguous."""
 
 
 class UpTo(Struct, frozen=True):
@@ -52,7 +51,7 @@ class UpTo(Struct, frozen=True):
 
     offset: int
     histories: tuple[str, str]
-    """The server's replication ID, and the one that it had before it was promoted."""
+    """The server's current and previous replication IDs."""
 
 
 class BeforeFlush(Struct, frozen=True):
@@ -60,7 +59,7 @@ class BeforeFlush(Struct, frozen=True):
 
 
 class BeforeAccident(Struct, frozen=True):
-    """The point before an accident."""
+    """The point just before a bulk deletion."""
 
     kind: str = ""
     """One of `deletions.ACCIDENTS`; empty matches any."""
@@ -71,11 +70,11 @@ Wanted = Latest | AtTime | AtOffset | UpTo | BeforeFlush | BeforeAccident
 _POSITION = re.compile(r"(?:(?P<history>[0-9a-f]{4,40}):)?(?P<offset>[0-9]{1,18})")
 
 _LEADING_ZERO = re.compile(r"0[0-9]{1,13}")
-"""An offset is only padded in the names of objects, and there to 15 digits."""
+"""Matches a zero-padded number that is shorter than the 15-digit offsets in object names."""
 
 
 def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
-    """Parse the value of `--to`. A bare number is taken as an offset for now.
+    """Parse the value of `--to`. A bare number is initially treated as an offset.
 
     A time without a zone is local. An age, or a time without a date, needs `now_ms`.
 
@@ -103,7 +102,7 @@ def parse_moment(text: str, now_ms: int | None = None) -> Wanted:
 
 
 def ambiguous_number(text: str) -> UsageError:
-    """Return the error that a number may be a time of day as well as an offset."""
+    """Build the error for a number that could be a time of day or an offset."""
     return UsageError(
         "usage.moment",
         f"{text} is ambiguous",
@@ -117,12 +116,12 @@ def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset 
     """Interpret a bare number as an offset or as a Unix time.
 
     Args:
-        number: As it was typed.
-        is_held: Whether the archive has that offset.
-        times_ms: From the start of the archive until now.
+        number: The number that the user entered.
+        is_held: Whether the backup contains that offset.
+        times_ms: The time range from the start of the backup until now.
 
     Raises:
-        UsageError: `usage.moment`: the archive has it as both.
+        UsageError: `usage.moment` if the number is valid as both an offset and a time.
     """
     if number not in EPOCH_SECONDS and number not in EPOCH_MS:
         return AtOffset(number)
@@ -140,7 +139,7 @@ def number_as_point(number: int, *, is_held: bool, times_ms: range) -> AtOffset 
 
 
 class Gap(Struct, frozen=True):
-    """An interval between two chains, in which nothing was archived."""
+    """An interval between two backup chains during which nothing was backed up."""
 
     since_ms: int
     """The last restore point before it."""
@@ -157,17 +156,17 @@ class Selection(Struct, frozen=True):
     segments: tuple[SegmentObject, ...]
     """The segment objects after the snapshot, in order."""
     reaches_end: bool
-    """Whether the archive has no later object."""
+    """Whether the selection includes the last object in the backup."""
     until_ms: int | None = None
     """Writes after this time are left out; None means no limit."""
     until_offset: int | None = None
     """Writes after this replication offset are left out; None means no limit."""
     gaps: tuple[Gap, ...] = ()
-    """Gaps after the accident that was found, newest first: they may hide another."""
+    """Gaps after the matched deletion, newest first. They may hide later deletions."""
 
 
 EndOf = Callable[[Chain], Place]
-"""Returns where a chain ends: the place that its next segment would have."""
+"""A callback that returns the position where a chain's next segment would start."""
 
 HistoriesAt = Callable[[Chain, int], Collection[str]]
 """Returns the replication IDs that a chain has at an offset."""
@@ -182,7 +181,7 @@ def select(
     """Select the snapshot and the segments of a restore point.
 
     Raises:
-        ArchiveError: `archive.moment`: it is not in the archive; the nearest points are named.
+        ArchiveError: `archive.moment` if the point is not in the backup.
     """
     restorable = [chain for chain in chains if chain.snapshots]
     if not restorable:
@@ -200,7 +199,7 @@ def select(
         case UpTo(offset=offset, histories=histories):
             for chain in reversed(restorable):
                 end = min(offset, end_of(chain).offset)
-                known = tuple(histories_at(chain, end))  # shortened, if only a name is intact
+                known = tuple(histories_at(chain, end))  # truncated if only the name is intact
                 if any(history.startswith(known) for history in histories):
                     return _at_offset(chain, end, is_last=chain is restorable[-1])
             raise no_moment(
@@ -232,7 +231,7 @@ def _at_time(restorable: Sequence[Chain], time_ms: int, end_of: EndOf) -> Select
 def _chain_with_position(
     restorable: Sequence[Chain], wanted: AtOffset, end_of: EndOf, histories_at: HistoriesAt
 ) -> Chain:
-    """Return the newest chain that has a position.
+    """Return the newest backup chain that contains the given position.
 
     Raises:
         ArchiveError: `archive.moment`: there is none, or several histories have the offset.
@@ -285,7 +284,7 @@ def _at_offset(chain: Chain, offset: int, *, is_last: bool) -> Selection:
 def _selection(
     chain: Chain, snapshot: Place, objects: Sequence[SegmentObject], following: SegmentObject | None
 ) -> Selection:
-    """Return a snapshot and the objects after it, up to `following`.
+    """Select a snapshot and the segments after it, checking that none is missing.
 
     Raises:
         ArchiveError: `archive.moment`: one of them is missing.
@@ -310,7 +309,7 @@ class AfterDamageError(ArchiveError):
 
 
 def no_moment(why: str, do: str) -> ArchiveError:
-    """Return the error that the archive lacks a restore point; `do` names the nearest."""
+    """Build the error for a restore point that is not in the backup."""
     return ArchiveError(
         "archive.moment",
         "cannot restore this point in time",
@@ -320,7 +319,7 @@ def no_moment(why: str, do: str) -> ArchiveError:
 
 
 def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
-    """Return the error that the archive has no flush, though a gap may hide one."""
+    """Build the error for a backup with no flush, mentioning any gap that may hide one."""
     if not gaps:
         return no_moment(
             "the backup contains no FLUSHALL or FLUSHDB", "pass a time with --to instead"
@@ -336,7 +335,7 @@ def no_flush(gaps: Sequence[Gap]) -> ArchiveError:
 
 
 def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
-    """Return the error that the archive has no such accident, though a gap may hide it."""
+    """Build the error for a deletion that was not found, mentioning any backup gap."""
     why = f"the backup contains no {sought}"
     if gaps:
         since, until = shown_time(gaps[0].since_ms), shown_time(gaps[0].until_ms)
@@ -348,14 +347,14 @@ def no_accident(sought: str, gaps: Sequence[Gap]) -> ArchiveError:
 
 
 def no_snapshot() -> ArchiveError:
-    """Return the error that nothing can be restored yet."""
+    """Build the error for a backup that has no complete snapshot yet."""
     return no_moment(
         "the backup has no complete snapshot yet", "wait until the first snapshot is saved"
     )
 
 
 def before_damage(error: ArchiveError, time_ms: int) -> ArchiveError:
-    """Return the error that a point comes after damage; `time_ms` is the last one before it."""
+    """Build the error for a point beyond damaged data, given the last intact time."""
     return AfterDamageError(f"{error.what}: {error.why}", time_ms).about(error.object_name)
 
 
@@ -364,8 +363,8 @@ def scratch_server(
 ) -> Server:
     """Choose the best of the servers that can read a snapshot. Ties go to the first.
 
-    The criteria, by priority: the server knows every command of the archived release; the target
-    accepts its DUMP format; it is of the archived release line.
+    In order of priority, prefer a server that supports all commands of the backed-up version, whose
+    DUMP format the target accepts, and that is in the same version series.
     """
 
     def rank(server: Server) -> tuple[bool, bool, bool]:

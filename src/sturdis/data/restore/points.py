@@ -1,7 +1,7 @@
-"""Resolves what `--to` names, such as `before:drain` or a bare number, by reading the archive.
+"""Resolves a `--to` value, such as `before:drain` or a number, against the backup.
 
-An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
-after it, and a gap is the time between two chains.
+A chain is a snapshot plus the continuous replication stream after it. A gap is the time between two
+chains.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -43,30 +43,30 @@ from sturdis.text.invocation import sturdis
 Point = Latest | AtTime | AtOffset | UpTo
 
 DeletedJobs = Callable[[Event], bool]
-"""Returns whether a flush deleted jobs; `run.flush_check` makes one."""
+"""A callback that returns whether a flush deleted jobs. See `run.flush_check`."""
 
 SHOWN = 10
-"""The most accidents that an error lists."""
+"""Maximum number of bulk deletions listed in an error message."""
 
 
 class Resolved(Struct, frozen=True):
-    """A restore point that needs no more searching."""
+    """A fully resolved restore point."""
 
     point: Point
     accident: Event | None = None
-    """The accident that follows it, if one was asked for."""
+    """The bulk deletion just after this point, if the user specified one."""
     gaps: tuple[Gap, ...] = ()
-    """The gaps after that accident, newest first: they may hide another."""
+    """Gaps after that deletion, newest first. They may hide later deletions."""
     earlier: Shrinkage | None = None
-    """An earlier chain that holds far more keys; None if there is none, or nobody checked."""
+    """An earlier backup chain with far more keys, or None if not found or not checked."""
     other_flushes: tuple[flushes.Passed, ...] = ()
     """The flushes that `before:flushall` did not choose, oldest first."""
     doubt: str = ""
-    """A warning that another point may be meant, as after a clock step or a partial search."""
+    """A warning if the point is ambiguous, for example after a clock jump or a partial search."""
 
 
 class AmbiguousError(UsageError):
-    """Several accidents fit; `choices` has them, oldest first."""
+    """Raised when several bulk deletions match. `choices` lists them, oldest first."""
 
     def __init__(self, choices: Sequence[Resolved], option: str = "") -> None:
         accidents = [choice.accident for choice in choices if choice.accident]
@@ -95,12 +95,12 @@ def resolve(
     *,
     deleted_jobs: DeletedJobs = lambda _flush: True,
 ) -> Resolved:
-    """Resolve `wanted` to a restore point. With `queues`, only their accidents count.
+    """Resolve a requested restore point, optionally considering only certain queues.
 
     Raises:
-        AmbiguousError: Several accidents fit.
-        UsageError: `usage.moment`: a number is both an offset and a time.
-        ArchiveError: `archive.moment`: no accident fits; `archive.damaged`; `archive.store`.
+        AmbiguousError: Several bulk deletions match.
+        UsageError: `usage.moment` if a number is valid as both an offset and a time.
+        ArchiveError: `archive.moment` if no deletion matches, `archive.damaged` or `archive.store`.
     """
     if isinstance(wanted, BeforeFlush | BeforeAccident):
         restorable, unopened = encryption.searchable(store, chains)
@@ -133,9 +133,9 @@ def resolve(
 
 
 def refuse_time_of_day(store: Store, chains: Sequence[Chain], text: str) -> None:
-    """Refuse a number such as 1402, unless a command or transaction ends exactly at that offset.
+    """Reject a number like 1402 that looks like a time and is not a command boundary.
 
-    An offset that was copied from `archive log` or INFO always is such an end.
+    Offsets copied from `archive log` or INFO always fall on a command boundary.
 
     Raises:
         UsageError: `usage.moment`.
@@ -174,7 +174,7 @@ def choose(
     def histories_at(chain: Chain, offset: int) -> frozenset[str]:
         with suppress_codes("archive.damaged"):
             return segments.histories_at(store, chain, offset)
-        return frozenset((chain.history,))  # the one that it began with
+        return frozenset((chain.history,))  # fall back to the initial replication ID
 
     resolved = resolve(store, chains, wanted, deleted_jobs=deleted_jobs)
     select = partial(
@@ -197,7 +197,7 @@ def choose(
 
 
 def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shrinkage | None:
-    """Return the end of an earlier chain with far more keys than the chain of a point.
+    """Find an earlier backup chain with far more keys than the one containing `point`.
 
     Raises:
         SturdisError: As for `choose`.
@@ -207,7 +207,7 @@ def shrinkage_before(store: Store, chains: Sequence[Chain], point: Point) -> Shr
 
 
 def hits(event: Event, queues: Collection[Queue]) -> bool:
-    """Return whether an event can have hit one of the queues; a `db` of None means any."""
+    """Return whether an event may affect any of the queues. A `db` of None matches all."""
     return any(
         event.base in (b"", queue.base_bytes)
         and (None in (event.db, queue.db) or event.db == queue.db)
@@ -231,7 +231,7 @@ def _before(
     queues: Collection[Queue],
     tell: Tell,
 ) -> list[Resolved]:
-    """Return the point before each accident that fits, oldest first; at least one."""
+    """Return the point before each matching deletion, oldest first, or raise if none match."""
     matches, damaged = search(store, restorable, wanted, queues, tell)
 
     gaps_from = cache(lambda number: gaps_between(store, restorable[number:]))
@@ -252,7 +252,7 @@ def _before(
 def none_fits(
     wanted: BeforeFlush | BeforeAccident, queues: Collection[Queue], gaps: Sequence[Gap]
 ) -> ArchiveError:
-    """Return the error that the archive has no such accident; the newest gap comes first."""
+    """Build the error for when no deletion matches. `gaps` must be sorted newest first."""
     if isinstance(wanted, BeforeFlush):
         return plan.no_flush(gaps)
     names = " or ".join(queue.base for queue in queues)
@@ -267,7 +267,7 @@ def search(
     queues: Collection[Queue],
     tell: Tell,
 ) -> tuple[list[tuple[int, Event]], list[Gap]]:
-    """Return the matching accidents with their chain's index, and the damaged intervals."""
+    """Return matching deletions with their chain indexes, and any damaged intervals."""
     kinds: Collection[str] = FLUSHES
     if isinstance(wanted, BeforeAccident):
         kinds = (wanted.kind,) if wanted.kind else ACCIDENTS
@@ -295,7 +295,7 @@ def _read(
 
 
 def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[flushes.Identity]:
-    """Yield the flushes that the stream shows to have deleted no jobs."""
+    """Yield the flushes that deleted no jobs, according to the replication stream."""
     index = Index(store)
     for chain in whole:
         skipped: list[SegmentObject] = []
@@ -308,15 +308,15 @@ def empty_flushes(store: Store, whole: Sequence[Chain], tell: Tell) -> Iterator[
         ]
         if not offsets:
             continue
-        # Only what follows a flush can be known to be empty.
+        # A database is only known to be empty after the first flush.
         stream = read(between(chain, offsets[0], offsets[-1] + 1))
         empty = [*flushes.of_empty_databases(unit for segment in stream for unit in units(segment))]
-        if not skipped:  # what cannot be read may have added jobs
+        if not skipped:  # unreadable segments may have added jobs
             yield from empty
 
 
 def gaps_between(store: Store, whole: Sequence[Chain]) -> list[Gap]:
-    """Return the gap after each chain but the last; all chains have a snapshot."""
+    """Return the gaps between consecutive chains, each of which must have a snapshot."""
     return [
         Gap(_end(store, chain).time_ms, after.snapshots[0].time_ms, _first_keys(store, after))
         for chain, after in pairwise(whole)

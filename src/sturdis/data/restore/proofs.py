@@ -11,7 +11,7 @@ from sturdis.text import units
 
 
 def of_backup(backup: Backup, target: TargetRequest, program: str | None, tell: Tell) -> Proven:
-    """Restore the latest point into a scratch server, compare, and store the result."""
+    """Restore the latest point to a temporary server, compare it, and save the result."""
     if isinstance(backup, ExportsBackup):
         return backup.prove(target, program)
     proof = prove(target, str(backup.store), program, tell)

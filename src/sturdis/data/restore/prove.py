@@ -38,10 +38,10 @@ from sturdis.model.target import TargetRequest
 from sturdis.text.invocation import sturdis
 
 MOST_QUEUES = 100
-"""The most queues whose jobs are counted. Their 800 commands block the server for 1 ms."""
+"""Maximum number of queues to count jobs in. The 800 commands block the server for 1 ms."""
 
 STORED_SECONDS = 60.0
-"""Timeout for the archiver to store the counted offset, beyond its `--every`."""
+"""How long to wait for the backup to reach the measured offset, on top of `--every`."""
 
 RIGHTS = ("+@read", "+@transaction", "+select", "+time", "~*")
 """The ACL rules that a test restore needs on the live server, beyond a replica's."""
@@ -49,11 +49,11 @@ RIGHTS = ("+@read", "+@transaction", "+select", "+time", "~*")
 LOOK_SECONDS = 0.1
 
 DAMAGE = damage.CODES
-"""Codes with which a restore fails at a damaged object."""
+"""Error codes that indicate a damaged backup object."""
 
 
 class Counted(Struct, frozen=True):
-    """The counts of a server at one offset."""
+    """A server's key and job counts at a given replication offset."""
 
     lasting: Mapping[str, int]
     """Keys without an expiry, by database; the others may expire between the two counts."""
@@ -62,17 +62,17 @@ class Counted(Struct, frozen=True):
 
 
 class Measured(Struct, frozen=True):
-    """The counts of a live server, and their position in its archive."""
+    """A live server's key and job counts, with the matching position in its backup."""
 
     queues: Sequence[Queue]
     place: UpTo
     counted: Counted
     problems: tuple[str, ...] = ()
-    """Reasons why the proof fails even if the counts agree."""
+    """Problems that fail the restore test even if the counts match."""
     losses: tuple[str, ...] = ()
-    """Jobs that the server has lost. They fail the test too, although the archive is sound."""
+    """Job losses on the server. These fail the test even though the backup is valid."""
     chains: tuple[Chain, ...] = ()
-    """The archive's chains, listed after the archiver acknowledged the position."""
+    """The backup's chains, listed after the backup process acknowledged this position."""
 
     def shows_sound_archive(self, proof: Proof) -> bool:
         """Return whether the test restore passed, apart from the server's own losses."""
@@ -82,17 +82,17 @@ class Measured(Struct, frozen=True):
 def prove(
     target: TargetRequest, address: str, server: str | None, tell: Tell = lambda _step: None
 ) -> Proof:
-    """Restore an archive to its server's current offset, compare the two, and store the result.
+    """Restore a backup to the server's current offset, compare them, and save the result.
 
     Args:
-        target: The live server; it is only read.
-        address: The store's address.
-        server: The scratch server's program; None picks an installed one, or the embedded one.
-        tell: Called with the progress.
+        target: The live server, which is not modified.
+        address: The backup location.
+        server: The temporary server's binary. Defaults to an installed or the embedded one.
+        tell: Called with progress updates.
 
     Raises:
-        ArchiveError: `archive.behind`: the archive does not get what the server writes.
-        SturdisError: The server cannot be reached, or the archive not be restored.
+        ArchiveError: `archive.behind` if the backup is not receiving the server's writes.
+        SturdisError: The server is unreachable, or the backup cannot be restored.
     """
     reached = at_address(target, reads_only=True)
     reached.require_one_server("archive prove", status.FOR_A_CLUSTER)
@@ -103,7 +103,7 @@ def prove(
 def prove_at(
     source: Address, address: str, server: str | None, tell: Tell = lambda _step: None
 ) -> Proof:
-    """Run `prove` on a live server whose address and login are known.
+    """Run a restore test against a server whose address and credentials are resolved.
 
     Raises:
         SturdisError: As for `prove`.
@@ -141,7 +141,7 @@ def restore_and_compare(
 
 
 def record_failure(live: Measured, store: Store, error: ArchiveError) -> str:
-    """If `error` is confirmed as damage, store a failed result and return advice; else ""."""
+    """Record a failed test if the damage is confirmed, and return advice or an empty string."""
     if (recheck := damage.recheck_after(store, error)) is None:
         return ""
     failed = replace(_proof(live, (str(recheck.damage),)), damaged_chain=recheck.damage.chain)
@@ -151,9 +151,9 @@ def record_failure(live: Measured, store: Store, error: ArchiveError) -> str:
 
 
 def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
-    """Count a live server, and wait until its archiver has acknowledged that offset.
+    """Count a server's keys and jobs, and wait for the backup to reach that offset.
 
-    Without `with_losses`, jobs that the server has lost do not fail the proof of its archive.
+    If `with_losses` is false, job losses on the server do not fail the restore test.
 
     Raises:
         ArchiveError: `archive.behind`; `archive.none`, `archive.store`.
@@ -178,7 +178,7 @@ def measure(link: Link, address: str, *, with_losses: bool = True) -> Measured:
     coverage = status.await_coverage(store, link, info, seconds)
     if (behind := place.offset - (coverage.acknowledged or 0)) > 0:
         raise _behind(address, f"{behind} bytes were not backed up within {seconds:.0f}s")
-    # Equal counts would hide a store that ends early, and a server that has lost its keys.
+    # Matching counts alone would miss a truncated backup or a server that has lost its keys.
     shrunk = shrinkage.find(store, coverage.chains) if with_losses else None
     losses = (f"{shrunk}: {shrunk.advice(str(store), str(link.address))}",) if shrunk else ()
     problems = (coverage.lacking,) if coverage.lacking else ()
@@ -199,7 +199,7 @@ def _behind(address: str, why: str, do: str = "") -> ArchiveError:
 
 
 def earlier_clock(live: Link) -> int:
-    """Return the time in ms since 1970 by our clock or the server's, whichever is earlier.
+    """Return the earlier of the local and server clocks, as Unix milliseconds.
 
     A clock that runs ahead would prune restore points that are within the retention.
     """
@@ -214,7 +214,7 @@ def compare(live: Measured, restored: Link, store: Store) -> Proof:
     """Compare a server that was restored to the measured offset, and store the result."""
     _place, counted, _info = _count(restored, live.queues)
     proof = _proof(live, _differences(live.queues, live.counted, counted))
-    if proof.differences or not live.problems:  # `status` finds those itself, while they last
+    if proof.differences or not live.problems:  # `status` detects these problems directly
         proof = _store(store, proof)
     return replace(proof, differences=(*proof.differences, *live.problems, *live.losses))
 

@@ -1,6 +1,6 @@
-"""`restore --replace`: replace all data of a running, archived server at once.
+"""`restore --replace`: atomically replace all data on a running server.
 
-Its own archive keeps what is replaced, so a second restore undoes the first.
+The old data remains in the server's backup, so a second restore can undo the first.
 
 The new keys are first copied ("staged") into unused ("spare") databases, and then activated with
 SWAPDB. The key `swap.MARK` marks a database as a staging one.
@@ -41,10 +41,12 @@ from sturdis.model.replies import Command, ErrorReply, Reply, text
 from sturdis.model.target import TargetRequest
 
 ARCHIVED_SECONDS = 60.0
-"""Longest wait for the archiver to store what the server has written."""
+"""Maximum time to wait for the backup process to store the server's latest writes."""
 
 PACE_SECONDS = 1.0
-"""How far staging may run ahead of the archiver: the server drops one that falls far behind."""
+"""How far staging may run ahead of the backup process.
+
+The server disconnects a backup process that falls too far behind."""
 
 TRANSFER_BYTES = 4 * BATCH_BYTES
 """Memory that a batch of keys takes in the server's buffers."""
@@ -62,9 +64,11 @@ class Replacement(Struct, frozen=True):
     replaced_keys: int
     """How many keys the server had when the plan was made."""
     empties_first: bool
-    """Whether it must be emptied first, because old and new data do not fit into memory."""
+    """Whether the server must be flushed first because both datasets do not fit in memory."""
     undo: str | None = None
-    """The `--to` position that undoes it; None if nothing was replaced or archived."""
+    """The `--to` position that undoes the restore.
+
+    None if nothing was replaced or the old data was not backed up."""
 
 
 def replace_data(
@@ -84,9 +88,9 @@ def replace_data(
         on_undo: Called with `Replacement.undo` at once if the server is emptied first.
 
     Raises:
-        ArchiveError: `archive.behind`: its present data is not in the archive.
-        TargetError: `target.refused`; it cannot be reached.
-        SturdisError: As for `restore`.
+        ArchiveError: `archive.behind` if the server's current data is not backed up.
+        TargetError: `target.refused`, or the server is unreachable.
+        SturdisError: See `restore`.
     """
     reached = at_address(target, redis_url=True)
     reached.require_one_server("restore", "restore a single queue: --queue QUEUE")
@@ -122,7 +126,7 @@ def _connected(address: Address, store: Store) -> Iterator["_LiveServer"]:
 
 
 class _LiveServer:
-    """The server whose data is replaced, and its archive."""
+    """A connection to the server whose data is being replaced, with its backup location."""
 
     def __init__(self, link: Link, store: Store) -> None:
         self.link, self._store = link, store
@@ -131,12 +135,12 @@ class _LiveServer:
         """Distinguishes our staging databases from those of a concurrent restore."""
 
     def keys(self) -> dict[int, int]:
-        """Return the count of keys by database, without those that are being staged."""
+        """Return the number of keys in each database, excluding staging databases."""
         staged = live.staging_databases(self.link)
         return {db: count for db, count in _contents(self.link).keys.items() if db not in staged}
 
     def plan(self, restored: Contents) -> Swap:
-        """Return how `restored` would replace its data."""
+        """Plan how to replace the server's data with `restored`."""
         setting = self.link.call("CONFIG", "GET", "databases")
         require(setting, "CONFIG GET databases", self._address)
         maxmemory = replies.number(_info(self.link, "memory"), "maxmemory")
@@ -145,7 +149,9 @@ class _LiveServer:
         return swap.plan(current, restored, databases, maxmemory, str(self._address))
 
     def require_archived(self) -> bool:
-        """Wait until the server's data is archived. Return False if it is not, but is empty.
+        """Wait until the server's data is backed up.
+
+        Return False if the server is not backed up but has no data to lose.
 
         Raises:
             ArchiveError: `archive.behind`.
@@ -155,7 +161,7 @@ class _LiveServer:
         histories = info.get("master_replid", ""), info.get("master_replid2", "")
         try:
             self._await_archiver(offset)
-            if status.count_archivers(self.link) > 1:  # the first to answer may be another store's
+            if status.count_archivers(self.link) > 1:  # the first to reply may use another location
                 coverage = status.await_coverage(self._store, self.link, info, ARCHIVED_SECONDS)
                 if coverage.lacking:
                     raise no_moment(coverage.lacking, "wait for the backup process to catch up")
@@ -174,7 +180,8 @@ class _LiveServer:
         """Delete all keys. Pass the position before the flush to `on_undo`, and return it."""
         self.require_archived()
         with signals.deferred():
-            # No MULTI, which a full server refuses; ASYNC, or sentinels would take it for dead.
+            # A full server rejects MULTI. Without ASYNC, the sentinels could mark the server as
+            # down.
             info, flushed = self.link.call_all([("INFO", "replication"), ("FLUSHALL", "ASYNC")])
             require(flushed, "FLUSHALL", self._address)
             on_undo(_position(info))
@@ -184,7 +191,7 @@ class _LiveServer:
 
     @contextmanager
     def staging(self, planned: Swap) -> Iterator[None]:
-        """Mark the spare databases for the block. At its end, flush any not swapped in."""
+        """Mark the spare databases as in use, and on exit flush any that were not swapped in."""
         spares = planned.spares.values()
         if set(spares) & set(self.keys()):
             raise _spare_taken(self._address)
@@ -212,7 +219,10 @@ class _LiveServer:
                     next(pace)
 
     def swap_in(self, planned: Swap, source: Link) -> str | None:
-        """Swap in the staged keys. Return the position before the swap; None if not archived."""
+        """Swap in the staged keys.
+
+        Return the position before the swap, or None if the old data is not backed up.
+        """
         is_archived = self.require_archived()
         libraries = _library_changes(_libraries(self.link), _libraries(source))
         follow_up = [*swap.cleanup(planned, self.keys()), *libraries]
@@ -232,10 +242,10 @@ class _LiveServer:
         return position if is_archived else None
 
     def _exchange(self, planned: Swap) -> str:
-        """Exchange the databases, and return the position just before that.
+        """Swap the databases and return the replication position just before the swap.
 
-        One small packet takes the place of a transaction: a server runs all that it has read from
-        a client before it turns to the next.
+        The commands are sent in one small packet instead of a transaction. The server runs every
+        command it has read from one client before it serves the next.
         """
         spares, exchanges = list(planned.spares.values()), swap.exchanges(planned)
         if len(self._marked_by_us(self.link, spares)) != len(spares):
@@ -269,9 +279,9 @@ class _LiveServer:
         return isinstance(mark, bytes) and mark.endswith(self._token)
 
     def require_allowed(self, commands: list[Command]) -> None:
-        """Raise `target.refused` if the server would refuse a command; none is run.
+        """Check the commands without running them, and raise `target.refused` if any is denied.
 
-        After a SELECT that it refuses, a FLUSHDB would hit another database.
+        If a SELECT were rejected, the following FLUSHDB would flush the wrong database.
         """
         with signals.deferred():
             self._run([("MULTI",)])
@@ -284,7 +294,7 @@ class _LiveServer:
             require(reply, _REPLACEMENT, self._address)
 
     def _pacing(self) -> Iterator[None]:
-        """Throttle staging: each `next` waits until the archiver has the writes of a second ago."""
+        """Throttle staging so that it stays about one second ahead of the backup process."""
         offset, due = 0, 0.0
         while True:
             if time.monotonic() >= due:

@@ -73,25 +73,25 @@ class Restored(Struct, frozen=True):
     time_ms: int
     """The time of the last restored write."""
     position: str
-    """Its replication ID and offset, as `--to` takes them."""
+    """The replication ID and offset of the last restored write, in `--to` format."""
     is_latest: bool
-    """Whether the archive has nothing later."""
+    """Whether this is the latest restore point in the backup."""
     unfinished_ms: int | None
     """When a later, incomplete snapshot began; None if there is none.
 
     Such a snapshot means that the archive lacks newer writes.
     """
     paused: bool
-    """Whether its queues were paused."""
+    """Whether the restored queues were paused."""
     jobs: Mapping[str, Mapping[str, int]]
     """Job counts by queue and state."""
     keys: int
     libraries: int
     """The number of function libraries."""
     gaps: tuple[Gap, ...] = ()
-    """Gaps in the archive that may hide a later accident than the one that was found."""
+    """Gaps in the backup that could hide a more recent bulk deletion."""
     server: str | None = None
-    """The server that `up` would choose for the directory; None if `--server` is needed."""
+    """The server binary that `sturdis up` would use, or None if `--server` is required."""
     described: str = ""
     """The target server and where its address came from; empty without a target server."""
     idempotent_streams: tuple[str, ...] = ()
@@ -100,21 +100,21 @@ class Restored(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class RestoreRequest:
-    """The archive, the restore point, and how to load it."""
+    """Options that select a backup and restore point and control how it is loaded."""
 
     store: str
-    """The address of the archive's store."""
+    """The URL or path of the backup location."""
     wanted: Wanted
     server: str | None = None
-    """The scratch server's program; None picks an installed one, or the embedded one."""
+    """The binary for the temporary server, or None to use an installed or embedded one."""
     pause: bool | None = None
     """Whether to pause the queues; None pauses them if later writes are known to exist."""
 
 
 def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: None) -> Restored:
-    """Restore an archive into a new folder.
+    """Restore a backup into a new directory.
 
-    Every hash is checked, and a server loads the files before the folder gets them.
+    All checksums are verified and the files are test-loaded before they are moved into place.
 
     Args:
         request: The restore point.
@@ -129,7 +129,7 @@ def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: No
         ServerError: There is no server.
     """
     restoring = Restoring(request, tell)
-    archives.recall(folder)  # refuses a newer record before anything is written
+    archives.recall(folder)  # fail early if a newer version wrote the record
     files = CopyFolder(folder, f"{sturdis()} restore … --into DIR")
     with signals.unwinding(), recording_damage(restoring.store), files.unfinished():
         loading = restoring.load(files, *UNCHECKED, for_any_user=True, is_kept=True)
@@ -140,12 +140,12 @@ def restore(request: RestoreRequest, folder: Path, tell: Tell = lambda _step: No
         origin = AofLocation(request.store, str(files.parts), guard.MANIFEST, program)
         copied = files.finish(origin, MANIFEST, 0)
     last = KnownArchive(str(restoring.store), restoring.last_chain, is_source=True)
-    archives.remember(Path(copied.folder), last)  # a server on it may continue that archive
+    archives.remember(Path(copied.folder), last)  # so a server can resume that backup
     return replace(restored, place=copied.folder, server=installed_server(Path(copied.folder)))
 
 
 def look(request: RestoreRequest, tell: Tell = lambda _step: None) -> Restored:
-    """Return the contents of a restore point, from a temporary restore.
+    """Load a restore point into a temporary server and summarize its contents.
 
     Raises:
         SturdisError: As for `restore`.
@@ -179,14 +179,17 @@ def restore_into(
 
 
 class Destination(Struct, frozen=True):
-    """A server that can take all data."""
+    """An empty, unused server that can receive a full restore."""
 
     server: Reached
     release: Release | None
 
 
 def destination(target: TargetRequest) -> Destination:
-    """Check that a server is empty and has no clients; errors as for `restore_into`."""
+    """Check that a server is empty and has no clients.
+
+    Raises the same errors as `restore_into`.
+    """
     reached = at_address(target, redis_url=True)
     reached.require_one_server("restore", "restore into a single server, or pass --into DIR")
     reached.require_master("restore")
@@ -216,7 +219,7 @@ def staged(
 
 
 class _TargetFailedError(Exception):
-    """Wraps the target's `TargetError`, so it is not taken for the scratch server's."""
+    """Wraps a destination server error to distinguish it from a temporary server error."""
 
     def __init__(self, error: TargetError) -> None:
         self.error = error
@@ -224,7 +227,7 @@ class _TargetFailedError(Exception):
 
 @contextmanager
 def about_target() -> Iterator[None]:
-    """Wrap the block's `TargetError`, so `temporary_restore` does not blame its own server."""
+    """Wrap any `TargetError` so that it is not attributed to the temporary server."""
     try:
         yield
     except TargetError as error:
@@ -235,7 +238,7 @@ def about_target() -> Iterator[None]:
 def temporary_restore(
     request: RestoreRequest, tell: Tell, target: Release | None = None
 ) -> Iterator[tuple[Restored, ScratchServer]]:
-    """Run a scratch server at a restore point, with its queues prepared, until the block ends.
+    """Load a restore point into a temporary server, prepare its queues, and yield both.
 
     Raises:
         SturdisError: As for `restore`.
@@ -252,9 +255,9 @@ def temporary_restore(
 def as_it_was(
     restoring: "Restoring", *, for_any_user: bool = False
 ) -> Iterator[tuple[Fetched, ScratchServer]]:
-    """Run a scratch server with exactly the data of a restore point, until the block ends.
+    """Run a temporary server that holds the unmodified data of a restore point.
 
-    It lacks what `Fetched.left_out` names, which is never part of a queue.
+    Anything listed in `Fetched.left_out` is omitted. That never includes queue data.
 
     Args:
         restoring: The restore point.
@@ -273,7 +276,7 @@ def as_it_was(
 def flush_check(
     store: str, server: str | None, tell: Tell, names: Collection[Queue] = ()
 ) -> DeletedJobs:
-    """Return a function that loads the data before a flush, and looks for jobs that it deleted.
+    """Return a function that checks whether a flush deleted jobs by loading the prior data.
 
     With `names`, only the jobs of those queues count.
     """
@@ -299,9 +302,9 @@ class Restoring:
 
     Args:
         request: The restore point.
-        tell: Called with the progress.
-        target: The release of the running server that it will be copied to, if there is one.
-        chains: The chains of a recent listing. If empty, the store is listed.
+        tell: Progress callback.
+        target: The version of the running destination server, if any.
+        chains: The chains from a recent listing. If empty, the backup location is listed.
     """
 
     def __init__(
@@ -325,7 +328,7 @@ class Restoring:
         return [chain.name for chain in self._chains if chain.snapshots][-1]
 
     def fetch(self, files: CopyFolder, *, for_any_user: bool = False) -> tuple[Fetching, Server]:
-        """Start the download, and return it with a server program that reads its snapshot.
+        """Start the download, and return it with a server binary that can read the snapshot.
 
         Raises:
             ServerError: There is no server, or not the one asked for.
@@ -358,7 +361,7 @@ class Restoring:
     def load(
         self, files: CopyFolder, *settings: str, for_any_user: bool, is_kept: bool = False
     ) -> Iterator[tuple[Fetched, ScratchServer, Server]]:
-        """Download the restore point, and run a scratch server on it until the block ends.
+        """Download the restore point and yield a temporary server that has loaded it.
 
         Raises:
             SturdisError: As for `fetch` and `loaded`.
@@ -371,7 +374,7 @@ class Restoring:
                     loaded(files, download, program, *settings, is_kept=is_kept)
                 )
             except DataError as error:
-                # A release does not say which modules the archived server had.
+                # The version alone does not show which modules the original server had loaded.
                 fallback = limits.translating_server(_candidates(self._request.server))
                 if error.code != "data.newer_server" or download.is_translated or not fallback:
                     raise
@@ -386,7 +389,7 @@ class Restoring:
             yield *running, program
 
     def prepare(self, fetched: Fetched, life: ScratchServer) -> Restored:
-        """Prepare the queues in the scratch server `life` for workers, and count them.
+        """Prepare the queues on the temporary server for workers, and count their jobs.
 
         Raises:
             DataError: `data.newer_server`, `data.not_proven`.
@@ -395,7 +398,7 @@ class Restoring:
         require_loaded(life)
         last = self._chains[-1]
         unfinished_ms = last.begun_ms if fetched.is_latest and not last.snapshots else None
-        # Jobs that were finished after it would run again.
+        # Jobs that finished after the restore point would run again.
         is_old = not fetched.is_latest or unfinished_ms is not None
         pause = is_old if self._request.pause is None else self._request.pause
         _apply(life.link, leftovers(life.link))
@@ -414,7 +417,7 @@ class Restoring:
 
 def _translate(files: CopyFolder, download: Fetching) -> None:
     with files.writing():
-        _require_checksum(download.finish_snapshot())  # the translation gets a new one
+        _require_checksum(download.finish_snapshot())  # translation replaces the checksum
         try:
             download.translate()
         except (ValueError, IndexError) as error:
@@ -422,19 +425,19 @@ def _translate(files: CopyFolder, download: Fetching) -> None:
 
 
 def require_whole(fetched: Fetched) -> None:
-    """Raise `data.newer_server` if data was omitted because the scratch server is too old."""
+    """Raise `data.newer_server` if data was omitted because the temporary server is too old."""
     if fetched.left_out:
         raise limits.only_queues(fetched.record.server, fetched.left_out)
 
 
 def require_loaded(scratch: ScratchServer) -> None:
-    """Raise `data.not_proven` if the server has refused a command of its files."""
+    """Raise `data.not_proven` if the server rejected any command while loading the files."""
     if refused := scratch.refused():
         raise _not_loaded("\n".join(refused))
 
 
 def _apply(link: Link, changes: Sequence[Resolution]) -> None:
-    """Run commands outside a transaction, which a later start on the files might skip."""
+    """Run the commands without a transaction, since AOF replay may skip transactions."""
     try:
         ask(
             link,
@@ -448,7 +451,9 @@ _UNKNOWN_CONTENT = (
     "Unknown (RDB encoding|object) type|foreign type|handle RDB format version"
     "|Unknown command|no matching module"
 )
-"""Log lines of a server that is too old, or lacks a module. The hashes matched: it is no damage."""
+"""Matches log lines from a server that is too old or lacks a module.
+
+These do not indicate corruption, because the hashes have already been verified."""
 
 UNCHECKED = ("--rdbchecksum", "no")
 """Server flags that skip the RDB checksum (a seventh of the load time). We check in parallel."""
@@ -461,13 +466,13 @@ UNCOMPRESSED = ("--rdbcompression", "no")
 def loaded(
     files: CopyFolder, coming: Fetching, program: Server, *settings: str, is_kept: bool = False
 ) -> Iterator[tuple[Fetched, ScratchServer]]:
-    """Finish a download while a scratch server loads it; the server runs until the block ends.
+    """Finish a download while a temporary server loads it, then yield the running server.
 
     Args:
-        files: The folder that receives the files.
-        coming: The download.
-        program: The server.
-        settings: Its further arguments.
+        files: The destination directory.
+        coming: The download in progress.
+        program: The server binary.
+        settings: Additional server arguments.
         is_kept: Whether to fsync the files.
 
     Raises:
@@ -490,7 +495,7 @@ def loaded(
                 release = stack.enter_context(fetching.gate(folder.file(GATE)))
             try:
                 scratch = stack.enter_context(folder.loaded(*settings, meanwhile=fetch_rest))
-            except EndedError:  # it may have overtaken the download, which is complete now
+            except EndedError:  # loading may have outrun the download, which has since finished
                 scratch = stack.enter_context(folder.loaded(*settings))
             yield all_fetched[0], scratch
     except EndedError as error:
@@ -501,23 +506,26 @@ def loaded(
 
 
 def _require_checksum(base: Path) -> None:
-    """Verify the RDB's checksum, if it has one; in chunks, since a mapping stays resident."""
+    """Verify the RDB checksum, if present.
+
+    The file is read in chunks because a memory-mapped file would stay resident.
+    """
     crc, head, tail = 0, b"", b""
     for chunk in chunks(base):
         crc, head = checksum.crc64(chunk, crc), head or chunk[: servers.HEAD_BYTES]
         tail = (tail + chunk[-CHECKSUM_BYTES:])[-CHECKSUM_BYTES:]
-    # With these bytes alone `fits` is true only if the format or the writer has no checksum.
+    # Given only the head and tail, `fits` is true only for files written without a checksum.
     if crc != 0 and not checksum.fits(head + tail):
         raise _not_loaded("the snapshot's checksum does not match")
 
 
 def is_release(server: Server, wanted: str) -> bool:
-    """Return whether a program matches a release such as `valkey 9.1.2`, ignoring the patch."""
+    """Return whether a binary matches a version such as `valkey 9.1.2`, ignoring the patch."""
     return str(server.release).rpartition(".")[0] == wanted.rpartition(".")[0]
 
 
 def _candidates(asked: str | None) -> list[Server]:
-    """Return the server that was asked for, or else those that are installed.
+    """Return the requested server binary, or all installed binaries if none was requested.
 
     Raises:
         ServerError: There is none, or not the one asked for.
@@ -536,7 +544,10 @@ def _not_loaded(why: str) -> DataError:
 
 
 def every_snapshot(link: Link, *, is_alone: bool = False) -> Iterator[tuple[QueueSnapshot, int]]:
-    """Yield a snapshot of each queue, and its database; `is_alone` as for `every_queue`."""
+    """Yield a snapshot of each queue with its database number.
+
+    `is_alone` is passed to `every_queue`.
+    """
     for db, names in queues.every_queue(link, is_alone=is_alone):
         for snapshot in queues.look(link, names):
             yield snapshot, db

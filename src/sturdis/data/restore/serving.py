@@ -1,7 +1,7 @@
-"""`archive run --serve`: a server that lost its volume restores itself by replicating the archive.
+"""`archive run --serve`: serve a backup over replication to a server that lost its volume.
 
-Its own image loads the data, so its pod needs no other: docs/decisions/archive.md#a-lost-volume.
-The other side is model/render/scripts/restore.sh.
+The server loads the data itself, so its pod needs no extra image. See
+docs/decisions/archive.md#a-lost-volume. The client side is model/render/scripts/restore.sh.
 """
 
 import contextlib
@@ -56,7 +56,7 @@ SILENT_SECONDS = 60.0
 """The socket timeout. A server that is loading data sends a newline every few seconds."""
 
 LONGEST_WORD = 1 << 16
-"""Longest argument of a request, in bytes; a password may be long."""
+"""Maximum size of a request argument, large enough for long passwords."""
 
 PROMOTE = ("REPLICAOF", "NO", "ONE")
 
@@ -78,9 +78,10 @@ def run(
     sentinel: str | None = None,
     expect: Sequence[str] = (),
 ) -> None:
-    """Archive a server until `stop` is set, and restore it when it has lost its data.
+    """Back up a server until `stop` is set, and restore it if it loses its data.
 
-    An unreachable server or store is retried, also at the start: the server may wait for us.
+    Connections to the server and the backup location are retried even at startup, because the
+    server may be waiting for a restore.
 
     Args:
         target: The server.
@@ -139,12 +140,12 @@ def owner_of(server: Address, authority: Path | None) -> str:
 
 @dataclass(frozen=True)
 class Source:
-    """The archive that is served, and the server that it belongs to."""
+    """The backup being served and the server it belongs to."""
 
     store: Store
     owner: str
     login: Address
-    """The archived server's address and login."""
+    """The address and credentials of the backed-up server."""
     tell: Callable[[Notice], None]
     keep: float | None
     """The retention in seconds; None keeps everything."""
@@ -157,7 +158,7 @@ class Source:
     """Called when the nightly test restore begins."""
 
     def master(self) -> Address:
-        """Return the server that takes the writes now."""
+        """Return the address of the current master."""
         return self.login if self.find_master is None else self.find_master()
 
     def has_data(self) -> bool:
@@ -169,7 +170,7 @@ class Source:
         return any(chain.snapshots for chain in segments.begin_archive(self.store, self.owner))
 
     def admits(self, login: list[bytes]) -> bool:
-        """Return whether the arguments of AUTH are the server's login."""
+        """Return whether the AUTH arguments contain the server's password."""
         password = self.login.password or ""
         return hmac.compare_digest(login[-1], password.encode(errors="surrogateescape"))
 
@@ -177,8 +178,8 @@ class Source:
 def _rewrite(link: Link) -> None:
     """Make a restored server rewrite its AOF, so that it holds a snapshot and no transactions.
 
-    The stream's transactions would be checked against the users of the next start. If the rewrite
-    fails, the files stay as they are, and the start script takes those transactions apart.
+    On the next startup, transactions in the AOF would be checked against the ACL. If the rewrite
+    fails, the files are left unchanged and the startup script unwraps the transactions.
     """
     rewrite.anew(link, lambda: replies.parse(replies.text(link.call("INFO", "persistence"))))
 
@@ -204,7 +205,7 @@ class _Listener(socketserver.ThreadingTCPServer):
 
 
 class _RequestHandler(socketserver.StreamRequestHandler):
-    """Serves one connection of a server, or of its start script."""
+    """Handles one connection from a server or its startup script."""
 
     timeout = SILENT_SECONDS
     _sent = 0
@@ -270,9 +271,9 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         """Send the data to a server, and report the outcome.
 
         Args:
-            port: Its listening port.
-            trial: The address that a proof's server announces; empty for the archived server,
-                which has a DNS name. The connection's source may be a node's address.
+            port: The port that the server listens on.
+            trial: The address announced by a restore test server, since the connection may
+                appear to come from a node. Empty for the live server, which has a DNS name.
         """
         login = self._source.login
         replica = replace(login, host=trial or login.host, port=port)
@@ -282,7 +283,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
                 self._prove(replica)
             else:
                 tell(self._restore(replica))
-        except SturdisError as error:  # the server asks again
+        except SturdisError as error:  # the server will retry
             tell(RestoreFailed(error.what, error.why))
         except OSError as error:
             tell(RestoreFailed(f"{replica} hung up", error.strerror or str(error)))
@@ -311,7 +312,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def _restore(self, replica: Address) -> Notice:
         """Send the latest point, prepare its queues, and promote the server."""
         self._require_gone()
-        Link(replica).close()  # its name may still lead to a pod that is gone
+        Link(replica).close()  # the DNS name may still resolve to a deleted pod
         chains = segments.chains(self._source.store)
         with recording_damage(self._source.store):
             reached = self._send(choose(self._source.store, chains, Latest()))
@@ -331,9 +332,10 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         return ServerRestored(keys if isinstance(keys, int) else 0, reached.time_ms, is_old)
 
     def _prove(self, replica: Address) -> None:
-        """Restore the live server's current position, and compare; shut down on a difference.
+        """Restore the live server's current position to a replica and compare the two.
 
-        Otherwise the replica's snapshot is stored, and the archive is pruned.
+        If they differ, the replica is shut down. Otherwise its snapshot is stored and the backup is
+        pruned.
         """
         store = self._source.store
         self._source.on_proof()
@@ -357,8 +359,9 @@ class _RequestHandler(socketserver.StreamRequestHandler):
     def _renew(self, replica: Address, selection: Selection, now_ms: int) -> bool:
         """Store the snapshot of a verified server, and prune the archive.
 
-        The snapshot that it was made from is verified too, and always stays. Return False if no
-        snapshot could be stored, or the archive is damaged. A refusal to delete is no failure.
+        The snapshot it was restored from has also been verified, and is always kept. Return False
+        if no snapshot could be stored or the backup is damaged. A denied deletion does not count as
+        a failure.
         """
         source, is_stored = self._source, False
         try:
@@ -393,7 +396,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         self._reply(b"$%d" % record.size)
         for chunk in segments.read_snapshot(store, selection.chain, selection.snapshot, record):
             self.wfile.write(chunk)
-        self._await_all()  # it reads nothing while it loads, however long that takes
+        self._await_all()  # the server does not read from the socket while loading
         for body, reached in fetching.follow(store, selection, record):  # noqa: B007  the last is returned
             self._feed(body)
         self._await_all()
@@ -404,7 +407,7 @@ class _RequestHandler(socketserver.StreamRequestHandler):
         self._sent += len(commands)
 
     def _await_all(self) -> None:
-        """Return when the server has executed all that was sent."""
+        """Block until the server has acknowledged every command sent so far."""
         for words in self._commands():
             if words[:2] == [b"REPLCONF", b"ACK"] and int(words[2]) >= self._sent:
                 return

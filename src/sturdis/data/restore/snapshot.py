@@ -1,6 +1,6 @@
-"""New snapshots from the archive itself: the live server is not asked, and does not fork.
+"""Create snapshots from the backup itself, so the live server does not have to fork.
 
-`archive snapshot` makes one on this machine. In a cluster the server of the nightly proof does.
+`archive snapshot` creates one locally. In a cluster, the nightly restore test creates it.
 """
 
 import os
@@ -27,7 +27,7 @@ from sturdis.model.servers import Server
 from sturdis.text.invocation import sturdis
 
 KEEPS_EXPIRED = ("--replicaof", "127.0.0.1 0")
-"""Server flags that stop keys from expiring, by making it a replica of nothing.
+"""Server flags that disable key expiry by replicating from a nonexistent master.
 
 The data is from the past, and a later command may extend a key's life with PERSIST or EXPIRE.
 """
@@ -37,13 +37,13 @@ class Made(Struct, frozen=True):
     """A snapshot that was stored."""
 
     time_ms: int
-    """The point in time whose state it holds."""
+    """The point in time that the snapshot represents."""
     size: int
-    """Bytes, uncompressed."""
+    """The uncompressed size in bytes."""
     segments: int
-    """How many segments a later restore can now skip; 0 if no snapshot was made."""
+    """The number of segments that a restore can skip, or 0 if no snapshot was created."""
     offset: int = 0
-    """The replication offset of that point."""
+    """The replication offset of the snapshot."""
 
 
 def make(
@@ -55,10 +55,10 @@ def make(
     """Load the latest point of an archive, and store its snapshot after the last segment.
 
     Args:
-        address: The store's address.
-        server: The program that makes it; None picks an installed one of the archived release.
-        tell: Called with the progress.
-        chains: Those of a recent listing, whose end then counts as the latest point.
+        address: The backup location.
+        server: The server binary, or None for an installed one of the backed-up version.
+        tell: Progress callback.
+        chains: The chains from a recent listing, which then determine the latest point.
 
     Raises:
         ServerError: `server.missing`: no program of that release is installed.
@@ -114,7 +114,7 @@ class Origin(Struct, frozen=True):
     """The source of a snapshot."""
 
     server: str
-    """Product and version that can read it."""
+    """The server product and version that can read the snapshot."""
     keys: int
     address: str
     """The archived server's address."""
@@ -123,9 +123,9 @@ class Origin(Struct, frozen=True):
 def _store(
     store: Store, chain: Chain, last: Segment, origin: Origin, content: Iterable[bytes]
 ) -> int:
-    """Store a snapshot for the end of a segment. Return its size; 0 if it exists already.
+    """Upload a snapshot for the end of a segment and return its size, or 0 if it exists.
 
-    A second upload would overwrite it, and no longer match its record.
+    An existing snapshot is not overwritten, because it would no longer match its record.
     """
     head = last.head
     place = Place(head.number + 1, head.end, head.time_ms)
@@ -142,12 +142,12 @@ def _store(
 
 
 def _snapshot_release(program: Server, wanted: str) -> str:
-    """Return the release to record for a snapshot that `program` writes.
+    """Return the server version to record for a snapshot written by `program`.
 
-    Raise `server.missing` if the archived release, `wanted`, might not be able to read it.
+    Raise `server.missing` if the backed-up version, `wanted`, might not be able to read it.
     """
     release, archived = str(program.release), servers.parse_release(wanted)
-    if archived is not None and archived.too_old:  # it gets its data by value in any case
+    if archived is not None and archived.too_old:  # such servers are restored by value anyway
         return release
     if not is_release(program, wanted):
         raise ServerError(

@@ -1,6 +1,6 @@
-"""Plans the replacement of a running server's data: staged in spare databases, then swapped in.
+"""Plan how to stage restored data in spare databases and swap it into a running server.
 
-docs/decisions/archive.md#replacing-a-running-server.
+See docs/decisions/archive.md#replacing-a-running-server.
 """
 
 from collections.abc import Collection, Mapping
@@ -15,33 +15,33 @@ from sturdis.text.units import human_bytes
 MARK = b"sturdis:restore:spare"
 """The key that marks a staging database. Its value names that database's number.
 
-The mark counts only in the database that it names: those keys are not in use, and no restore brings
-them back. So SWAPDB alone activates one set of keys and retires the other.
-"""
+The marker is only valid in the database that its value refers to. Keys in that database are not in
+use and are never restored. A single SWAPDB therefore activates one set of keys and retires the
+other."""
 
 STAGING = b"sturdis:restore:staging"
-"""The marker key of release 0.1, which archives still hold. It counts in any database."""
+"""The marker key found in backups from version 0.1. It is valid in any database."""
 
 MEMORY_SHARE = 0.9
-"""The share of maxmemory that old and new data may fill together, as clients keep writing."""
+"""The fraction of maxmemory that old and new data may use, leaving space for new writes."""
 
 
 class Contents(Struct, frozen=True):
-    """How much a server holds."""
+    """The key counts and memory usage of a server."""
 
     keys: Mapping[int, int]
     """Key counts by database, without empty databases."""
     memory: int
-    """The bytes that the keys use."""
+    """Memory used by the keys, in bytes."""
     overhead: int = 0
-    """Bytes of maxmemory that are not free even without keys: buffers, and the backlog."""
+    """Memory used by buffers and the replication backlog, in bytes."""
 
 
 class Swap(Struct, frozen=True):
-    """How the data of a server is replaced."""
+    """A plan for replacing the data on a server."""
 
     spares: Mapping[int, int]
-    """The spare database in which each restored one is staged."""
+    """Maps each restored database to the spare database used to stage it."""
     empties_first: bool
     """Whether the old data must go first, since both do not fit into memory."""
 
@@ -82,7 +82,7 @@ def mark(spare: int, token: bytes) -> bytes:
 
 
 def is_spare(db: int, value: bytes) -> bool:
-    """Return whether a value of `MARK` names the database in which it is."""
+    """Return whether a `MARK` value refers to the database that contains it."""
     return value.startswith(mark(db, b""))
 
 
@@ -107,14 +107,14 @@ def cleanup(swap: Swap, in_use: Collection[int]) -> list[Command]:
 
 
 def unmarks(databases: Collection[int]) -> list[Command]:
-    """Return the commands that remove the marks from some databases."""
+    """Return the commands that remove the marker keys from the given databases."""
     return [
         command for db in sorted(databases) for command in (("SELECT", db), ("DEL", MARK, STAGING))
     ]
 
 
 def flushes(databases: Collection[int]) -> list[Command]:
-    """Return the commands that empty some databases."""
+    """Return the commands that flush the given databases."""
     return [
         command for db in sorted(databases) for command in (("SELECT", db), ("FLUSHDB", OWN_FLUSH))
     ]

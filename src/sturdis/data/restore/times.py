@@ -1,4 +1,4 @@
-"""Reads times as people type them, and shows them in the local zone and in UTC."""
+"""Parse user-supplied times, and format timestamps in UTC and the local time zone."""
 
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
@@ -21,7 +21,7 @@ _TIME = re.compile(
 _OFFSET = re.compile(r"(?:UTC|GMT)?(?P<sign>[+-])(?P<hours>\d\d?)(?::?(?P<minutes>\d\d))?")
 
 _DOTTED = re.compile(r"(?:^|[T\s])\d\d?(?::\d\d)?[.,]\d")
-"""`14.02`, which `datetime.fromisoformat` reads as 14:00:00.02."""
+"""Matches times like `14.02`, which `datetime.fromisoformat` parses as 14:00:00.02."""
 
 _EPOCH = re.compile(r"(?:(?P<seconds>[0-9]{10})|[0-9]{13})[.,][0-9]+")
 
@@ -38,7 +38,7 @@ _WRITTEN = tuple(
 
 
 def with_colons(text: str) -> str:
-    """Return `14:02` for `1402`; empty if a text does not read as HHMM or HMM."""
+    """Convert `1402` to `14:02`. Return an empty string unless `text` is HHMM or HMM."""
     match = _COMPACT.fullmatch(text.strip())
     return ":".join(match.groups()) if match else ""
 
@@ -46,7 +46,7 @@ def with_colons(text: str) -> str:
 def parse(text: str, now_ms: int | None) -> int:
     """Parse a time or an age, and return it in Unix milliseconds.
 
-    A time of day without a date is its occurrence nearest to `now_ms`.
+    A time of day without a date resolves to the occurrence nearest to `now_ms`.
 
     Raises:
         ValueError: The text cannot be parsed. The message is shown to the user.
@@ -97,7 +97,10 @@ def _resolve(match: re.Match[str], now_ms: int | None) -> datetime:
 
 
 def _in_zone(wall: datetime, name: str | None) -> datetime:
-    """Return a wall-clock time in a zone. An abbreviation must be that of the local zone."""
+    """Convert a wall-clock time in the named zone to UTC.
+
+    An abbreviation is only accepted if it matches the local time zone.
+    """
     zone = _zone(name or "")
     readings = {wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1)}
     if name and zone is None:
@@ -115,7 +118,7 @@ def _in_zone(wall: datetime, name: str | None) -> datetime:
 
 
 def _zone(name: str) -> tzinfo | None:
-    """Return a zone; None for the local one."""
+    """Parse a time zone name or offset. None stands for the local time zone."""
     if name.upper() in ("Z", "UTC", "GMT"):
         return UTC
     if offset := _OFFSET.fullmatch(name.upper()):
@@ -132,7 +135,7 @@ def _to_ms(point: datetime) -> int:
 
 
 def shown(time_ms: int) -> str:
-    """Return a time in UTC and, unless that is the same, in the local zone."""
+    """Format a timestamp in UTC, followed by the local time if it differs."""
     local = datetime.fromtimestamp(time_ms // 1000, UTC).astimezone()
     if not local.utcoffset():
         return shown_time(time_ms)

@@ -1,4 +1,4 @@
-"""Copies keys from a scratch server to a running one, in constant memory."""
+"""Copy keys from a temporary server to a running server using constant memory."""
 
 import tempfile
 from collections.abc import Iterator, Sequence
@@ -19,16 +19,16 @@ from sturdis.model.replies import ErrorReply, Reply, text
 
 FIRST_BATCH, LARGEST_BATCH = 50, 2000
 BATCH_BYTES = 1 << 20
-"""The number of keys in a batch is adapted to their size, to stay near this."""
+"""Target batch size in bytes. The number of keys per batch is adjusted to match."""
 
 BY_VALUE_BATCH = 200
-"""Keys in a batch where their size is not measured: a large job has a megabyte."""
+"""Keys per batch when sizes are not measured. A large job can be a megabyte."""
 
 _LENGTH_BYTES = 8
 
 
 class KeyLog(AbstractContextManager["KeyLog"]):
-    """The keys that were written, in a temporary file."""
+    """Records the keys that have been written, using a temporary file."""
 
     def __init__(self) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115  closed by __exit__
@@ -86,7 +86,7 @@ class Transfer:
         self._db, self._has_expiries = 0, True
 
     def select(self, source_db: int, target_db: int) -> None:
-        """Copy from one database into another from now on.
+        """Select the source and target databases for subsequent copies.
 
         Raises:
             TargetError: `target.refused`.
@@ -98,7 +98,7 @@ class Transfer:
         self._db, self._has_expiries = target_db, sizes.get("expires") != "0"
 
     def batches(self) -> Iterator[list[bytes]]:
-        """Yield the keys of the source database; SCAN repeats some if its table shrinks."""
+        """Yield the source keys in batches. SCAN may repeat keys if the hash table shrinks."""
         for scanned in client.steps(self._source, at_once=LARGEST_BATCH):
             keys, start = list(dict.fromkeys(scanned)), 0
             while start < len(keys):
@@ -115,7 +115,7 @@ class Transfer:
         if self._dialect is not None:
             return self._copy_values(keys, self._dialect)
         deadlines = [0] * len(keys)
-        if self._has_expiries:  # first, or a key that expires in between would last for ever
+        if self._has_expiries:  # read TTLs first, or a key expiring in between would persist
             asked = self._source.call_many(list(zip(repeat(b"PEXPIRETIME"), keys)))
             deadlines = [max(0, replies.count(reply)) for reply in asked]
         payloads = self._source.call_many(list(zip(repeat(b"DUMP"), keys)))
@@ -168,7 +168,7 @@ class Transfer:
 
 
 def require(reply: Reply, what: str, address: Address) -> None:
-    """Raise `target.refused` for an error reply to writing `what`."""
+    """Raise `target.refused` if `reply` is an error. `what` describes the rejected write."""
     if isinstance(reply, ErrorReply):
         do = (
             "restore into a directory instead, and then start a server on it:\n"
@@ -188,7 +188,7 @@ def require(reply: Reply, what: str, address: Address) -> None:
 
 
 def in_use(address: Address, why: str, wanted: str) -> TargetError:
-    """Return the error that the target is in use. `wanted` says what to retry with instead."""
+    """Build a `target.in_use` error that suggests retrying with `wanted`."""
     return TargetError(
         "target.in_use",
         f"{address} is in use",

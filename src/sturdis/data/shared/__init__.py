@@ -1,1 +1,1 @@
-"""What `restore` shares with `copy`, `migrate` and `repair`, so that none imports another."""
+"""Code shared by `restore`, `copy`, `migrate` and `repair`, which do not import each other."""

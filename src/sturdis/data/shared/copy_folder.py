@@ -1,4 +1,4 @@
-"""Copies a multi-part AOF into a new data directory, on which `up` can start directly."""
+"""Copy a multi-part AOF into a new data directory that `sturdis up` can use directly."""
 
 import contextlib
 import fcntl
@@ -27,7 +27,7 @@ UNFINISHED = ".copying"
 
 
 class Files(Protocol):
-    """The files of the server that is copied."""
+    """Read access to the source server's files."""
 
     def size(self, path: Path) -> int:
         """Return a file's size in bytes."""
@@ -37,7 +37,7 @@ class Files(Protocol):
 
 
 class LocalFiles:
-    """The `Files` of a server on this machine; its methods raise `OSError`."""
+    """Reads a server's files from the local file system. Methods may raise `OSError`."""
 
     def size(self, path: Path) -> int:
         """Return a file's size in bytes."""
@@ -145,7 +145,7 @@ class CopyFolder:
         return sum(checked)
 
     def finish(self, origin: AofLocation, manifest: Manifest, left_out: int) -> Copied:
-        """Write the manifest and the server's release, and move the copy into place.
+        """Write the manifest and the server version, and move the copy into place.
 
         Raises:
             DataError: `data.not_writable`.
@@ -222,7 +222,7 @@ class CopyFolder:
         )
 
     def writing(self) -> AbstractContextManager[None]:
-        """Raise `data.not_writable` if the folder cannot be written in the block."""
+        """Return a context manager that converts write failures to `data.not_writable`."""
         return data_folder.refusing(
             self._path,
             what="cannot write the copy to {}",
@@ -231,7 +231,7 @@ class CopyFolder:
 
 
 def installed_server(folder: Path) -> str | None:
-    """Return the installed server of the release that wrote a copy; None if there is none.
+    """Return an installed server that matches the version of a copy, or None.
 
     The executable path that the copied server reports is never used.
     """

@@ -1,6 +1,7 @@
 """Copies Redis function libraries. Replication carries them over, but copying keys does not.
 
-They are copied as source code, which every release reads, unlike the format of FUNCTION DUMP.
+Libraries are copied as source code, because the FUNCTION DUMP format is not portable between
+versions.
 """
 
 from collections.abc import Mapping
@@ -12,7 +13,7 @@ from sturdis.model.facts import Unseen
 from sturdis.model.replies import ErrorReply
 
 TRIAL = b"sturdis_migrate_trial"
-"""Name under which a library is loaded to see whether that works."""
+"""Temporary name used to test whether a library can be loaded."""
 
 POSITION = stamp.LIBRARY.encode()
 """The library in which a Sentinel deployment records its replication offset. Never copied."""
@@ -33,7 +34,7 @@ def libraries(link: Link) -> Mapping[bytes, bytes] | Unseen:
 
 
 def copy(source: Link, target: Link) -> None:
-    """Load all libraries of a server into another one; those of the same name are replaced.
+    """Copy all libraries from `source` to `target`, replacing any with the same name.
 
     Raises:
         RefusedError: The target refuses one.
@@ -44,7 +45,9 @@ def copy(source: Link, target: Link) -> None:
 
 
 def refuse_unloadable(source: Link, target: Link) -> None:
-    """Load each library of a server into another one, and remove it in the same transaction.
+    """Check that `target` can load every library from `source`.
+
+    Each library is loaded and then deleted in a single transaction.
 
     Raises:
         MigrateError: `migrate.not_suited`: one cannot be loaded there.

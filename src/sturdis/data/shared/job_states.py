@@ -33,7 +33,7 @@ _POPS = (b"ZPOPMIN", b"ZPOPMAX", b"LPOP", b"RPOP")
 
 
 class Job(NamedTuple):
-    """A job by its queue and id."""
+    """Identifies a job by its database, queue and ID."""
 
     db: int
     base: bytes
@@ -47,7 +47,7 @@ class Job(NamedTuple):
 
 
 class JobLastSeen(NamedTuple):
-    """The state in which the last command about a job left it."""
+    """A job's state after the last command that affected it."""
 
     state: bytes
     """One of `LISTS` or `SETS`, or `REMOVED`."""
@@ -84,7 +84,7 @@ def _states_from(
         if _locks(unit, words[1]):
             yield from ((job, _IN_LIST[b"active"]) for job in _jobs_at(db, words[1]))
     elif part in LISTS:
-        # BullMQ 3 places jobs with a priority by LINSERT
+        # BullMQ 3 inserts prioritized jobs with LINSERT
         added = {b"LPUSH": words[2:], b"RPUSH": words[2:], b"LINSERT": words[4:5]}.get(name, ())
         yield from ((Job(db, _intern(base), word), _IN_LIST[part]) for word in added)
     elif part in SETS and name == b"ZADD":
@@ -95,7 +95,7 @@ def _states_from(
 
 
 def _jobs_at(db: int, key: bytes) -> Iterator[Job]:
-    """Yield each job that could have its hash at a key; ids, like prefixes, may contain colons."""
+    """Yield every job that `key` could belong to, since IDs and prefixes may contain colons."""
     for base, suffix in layout.readings(key):
         if suffix not in bullmq_keys.RESERVED:
             yield Job(db, _intern(base), suffix)
@@ -130,7 +130,7 @@ def split(key: bytes) -> tuple[bytes, bytes]:
 
 
 def is_blind(words: Words) -> bool:
-    """Return whether a command pops a job from a state by position, without naming it."""
+    """Return whether a command pops a job by position rather than by ID."""
     if len(words) < 2 or words[0].upper() not in (*_MOVES, *_POPS):  # noqa: PLR2004  a name, a key
         return False
     return split(words[1])[1] in LISTS | SETS
@@ -243,22 +243,22 @@ class QueueJobs:
     without_data: frozenset[bytes]
     """IDs whose hash has no `data` field."""
     by_hash: Mapping[bytes, JobLastSeen]
-    """The inferred state of each orphan whose hash is really a job's."""
+    """The inferred state of each orphaned job, excluding hashes that are not jobs."""
     counter: int
     """The value of the queue's ID counter."""
 
     @property
     def ids(self) -> frozenset[bytes]:
-        """Every id that is in a state or has a hash."""
+        """The IDs of all jobs that appear in a state or have a hash."""
         return self.hashes.union(*self.states.values())
 
     @property
     def orphans(self) -> frozenset[bytes]:
-        """Ids with a hash that are in no state."""
+        """The IDs of jobs that have a hash but do not appear in any state."""
         return self.hashes.difference(*self.states.values())
 
     def is_marker(self, entry: bytes) -> bool:
-        """Return whether an entry only wakes workers. A job of Bull may have the same id."""
+        """Return whether an entry is a worker wake-up marker, not a Bull job with the same ID."""
         return is_marker(entry) and entry not in self.hashes
 
     def places(self) -> Mapping[bytes, Counter[bytes]]:
@@ -277,7 +277,7 @@ class QueueJobs:
 
 @dataclass(frozen=True)
 class QueueSurvey:
-    """All queues, and how many keys there are in each database."""
+    """The queues on a server and the number of keys in each database."""
 
     queues: tuple[QueueJobs, ...]
     keys: Mapping[int, int]
@@ -287,7 +287,7 @@ class QueueSurvey:
         return {key_name(queue.db, queue.base): queue.counts() for queue in self.queues}
 
     def doubled(self) -> Iterator[str]:
-        """Name each job that is in two states, or twice in one."""
+        """Describe each job that appears more than once, in the same or different states."""
         for queue in self.queues:
             for job_id, places in queue.places().items():
                 if places.total() > 1 and not queue.is_marker(job_id):

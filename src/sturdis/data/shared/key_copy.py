@@ -1,6 +1,6 @@
-"""Copies all keys from a server without writers to an empty one, with per-type commands.
+"""Copy all keys from an idle server to an empty one using type-specific commands.
 
-DUMP and RESTORE are no help: they need the same RDB format, and then replication works too.
+DUMP and RESTORE are not used because, like replication, they require compatible RDB formats.
 """
 
 import time
@@ -17,7 +17,7 @@ from sturdis.model.replies import Command, Reply, array, count, text
 from sturdis.text.units import printable
 
 AT_ONCE = 1_000
-"""Elements that one command reads or writes, so that it blocks neither server for long."""
+"""Maximum number of elements per command, to avoid blocking either server for long."""
 
 LASTS, EXPIRED = -1, -2
 """PEXPIRETIME's special replies: no expiry, and no such key."""
@@ -27,11 +27,11 @@ class Dialect(NamedTuple):
     """The capabilities of both servers, which decide the commands that copy a key."""
 
     fields_expire: bool = False
-    """Whether single fields of hashes have an expiry."""
+    """Whether individual hash fields can expire."""
     before_7: bool = False
     """Whether a server is older than Redis 7.0: no PEXPIRETIME, and no counters in streams."""
     to_dragonfly: bool = False
-    """Whether the target is a Dragonfly: no counters in streams, and fields expire by seconds."""
+    """Whether the target is Dragonfly, which lacks stream counters and sub-second field TTLs."""
 
     @property
     def has_counters(self) -> bool:
@@ -49,14 +49,14 @@ class Value(NamedTuple):
 
 
 def is_before_7(link: Link) -> bool:
-    """Return whether a server says that it is older than Redis 7.0."""
+    """Return whether the server reports a version older than Redis 7.0."""
     fields = info(link, "server")
     release = None if isinstance(fields, Unseen) else servers.release_of(*servers.told(fields))
     return release is not None and release.too_old
 
 
 def is_dragonfly(link: Link) -> bool:
-    """Return whether a server says that it is a Dragonfly."""
+    """Return whether the server identifies itself as Dragonfly."""
     fields = info(link, "server")
     return not isinstance(fields, Unseen) and servers.is_dragonfly(fields)
 
@@ -73,12 +73,12 @@ def copy_all(
     """Copy the keys of all databases. Keys that an interrupted run has copied are copied again.
 
     Args:
-        source: A server that nobody writes to.
-        target: A server that has nothing but what was copied from there.
-        tell: Called with the number of copied keys.
-        without: A key of database 0 that is left out.
-        passing: Gets the keys that end by themselves, or in part.
-        fields_expire: Whether single fields of hashes have an expiry.
+        source: A server with no active writers.
+        target: A server that only contains keys copied from `source`.
+        tell: Called with the number of keys copied so far.
+        without: A key in database 0 to skip.
+        passing: Collects the keys that expire or may have expiring fields.
+        fields_expire: Whether individual hash fields can expire.
 
     Raises:
         RefusedError: A server refuses a command.
@@ -104,7 +104,7 @@ def _copy(source: Link, target: Link, keys: Sequence[bytes], dialect: Dialect) -
 
 
 def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[Value]:
-    """Return how to rebuild keys on a server that lacks them; expired keys are left out.
+    """Return the commands needed to recreate each key, skipping expired keys.
 
     Raises:
         RefusedError: The source refuses a command.
@@ -131,7 +131,7 @@ def read_values(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[V
 
 
 def _expiries(source: Link, keys: Sequence[bytes], dialect: Dialect) -> list[int]:
-    """Return when each key expires, in ms since 1970, or `LASTS` or `EXPIRED`."""
+    """Return each key's expiry time in Unix milliseconds, or `LASTS` or `EXPIRED`."""
     if not dialect.before_7:
         return [count(reply) for reply in ask(source, (("PEXPIRETIME", key) for key in keys))]
     *ttls, now = ask(source, [*(("PTTL", key) for key in keys), ("TIME",)])
@@ -260,7 +260,7 @@ def _end_of_stream(source: Link, key: bytes, dialect: Dialect) -> Iterator[Comma
 def _group(
     source: Link, key: bytes, group: dict[str, Reply], dialect: Dialect
 ) -> Iterator[Command]:
-    """Yield a consumer group with its consumers and pending entries, as an AOF rewrite does."""
+    """Yield the commands that recreate a consumer group, its consumers and pending entries."""
     (name,) = _words((group["name"],))
     read = group.get("entries-read")
     counter = ("ENTRIESREAD", read) if isinstance(read, int) and dialect.has_counters else ()
@@ -271,7 +271,7 @@ def _group(
     start = "-"
     while pending := array(ask(source, [("XPENDING", key, name, start, "+", AT_ONCE)])[0]):
         for entry, owner, idle, deliveries in map(array, pending):
-            # Dragonfly takes the number after IDLE for a point in time.
+            # Dragonfly interprets the IDLE argument as a timestamp.
             delivered = int(time.time() * 1000) - count(idle)
             since = ("TIME", delivered) if dialect.to_dragonfly else ("IDLE", count(idle))
             state = (*since, "RETRYCOUNT", count(deliveries), "FORCE", "JUSTID")
@@ -280,7 +280,7 @@ def _group(
 
 
 def fields_of(reply: Reply) -> dict[str, Reply]:
-    """Return a reply of names and values as a mapping; an error gives an empty one."""
+    """Convert a flat list of names and values to a dict. An error reply gives an empty dict."""
     words = array(reply)
     return dict(zip(map(text, words[::2]), words[1::2], strict=True))
 

@@ -1,1 +1,1 @@
-"""`apply`: create or update a Kubernetes deployment so that it matches a spec."""
+"""`apply`: create or update a Kubernetes deployment to match the config file."""

@@ -1,4 +1,4 @@
-"""Checks the archiver's pod and log after an apply, and starts the first test restore."""
+"""Check the backup pod and its log after an apply, and start the first restore test."""
 
 import re
 import threading
@@ -18,7 +18,7 @@ from sturdis.model.render import archive, metadata, pod_scripts
 from sturdis.model.spec import Spec
 
 SECONDS = 30.0
-"""How long to wait for an archiver to report: it tries twice before it logs a failure."""
+"""How long to wait for the backup process, which tries twice before logging a failure."""
 
 LOOK_SECONDS = 1.0
 
@@ -29,15 +29,14 @@ BEHIND = re.compile(
 UP_TO_DATE = "up to date again"
 """Patterns for the archiver's log messages, which cli/archive/notices.py writes.
 
-The second wording of each part of `BEHIND`, and "the archive", are those of older images.
-"""
+The alternatives in `BEHIND` also match the wording used by older images."""
 
 
 class Archiving(Struct, frozen=True):
-    """The state of an archiver."""
+    """The health of a deployment's backup process."""
 
     is_known: bool
-    """False while it is too early to tell: it has logged nothing, and shows no problem."""
+    """False if the pod has not yet logged anything or shown a problem."""
     trouble: Trouble | None = None
 
 
@@ -133,7 +132,7 @@ def wait_for_image(cluster: Cluster, spec: Spec) -> None:
 
 
 def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
-    """Return a problem of the archiver that persists for `SECONDS`; None if there is none.
+    """Wait for the backup pod to become healthy, and return any problem left at the timeout.
 
     Raises:
         ClusterError: The API server does not answer.
@@ -150,8 +149,8 @@ def wait(cluster: Cluster, spec: Spec) -> Trouble | None:
 def start_first_proof(cluster: Cluster, spec: Spec) -> str:
     """Run the test restore's CronJob now if it has never run. Return a note, or an empty string.
 
-    The archiver's image has no server to test with, and missing permissions should show now rather
-    than at the first nightly run.
+    The backup image has no Redis server to test with. Running the job immediately reveals missing
+    permissions before the first nightly run.
     """
     try:
         cron_job = cluster.get(Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace))

@@ -1,4 +1,4 @@
-"""One deployment in a cluster: its state, dry runs, and changes."""
+"""Inspect, dry-run and modify a deployment in a Kubernetes cluster."""
 
 import threading
 import time
@@ -53,7 +53,7 @@ from sturdis.model.servers import REDIS_PORT, SENTINEL_PORT, Server
 from sturdis.model.spec import Spec
 
 SECONDS = 10.0
-"""Longest wait for the server's answer."""
+"""Maximum time to wait for the server to respond."""
 
 SCRIPT = rf"""{takeover.LOGIN_WITH_INPUT}
 "$cli" INFO persistence 2>&1
@@ -70,7 +70,7 @@ ENDED = ("Succeeded", "Failed")
 def ask_persistence(
     cluster: Cluster, spec: Spec, pod: Manifest | None, live: Mapping[Ref, Manifest | None]
 ) -> Persistence | Unseen | None:
-    """Read the AOF state of a server that Sturdis did not deploy; None if there is no such one.
+    """Return the AOF state of a server not deployed by Sturdis, or None if there is none.
 
     Raises:
         ClusterError: The cluster does not answer.
@@ -120,7 +120,7 @@ def _selected(
 
 
 GONE_SECONDS = 60.0
-"""Longest wait for a deleted object to disappear: the garbage collector orphans its pod first."""
+"""How long to wait for a deletion. The garbage collector must orphan the pod first."""
 
 SLICE_SECONDS = 1.0
 """The polling interval while waiting for a workload or a deletion."""
@@ -132,10 +132,10 @@ VERSION_SECONDS = 10.0
 """Timeout of the version command."""
 
 AVAILABLE_SECONDS = 180.0
-"""Longest wait for the first pod of a Deployment, whose image may have to be pulled."""
+"""How long to wait for a Deployment's first pod, including the image pull."""
 
 ANYWHERE = "default"
-"""A namespace that every cluster has, for dry runs before the deployment's own exists."""
+"""The namespace used for dry runs when the deployment's namespace does not exist yet."""
 
 
 class Deployment:
@@ -154,7 +154,7 @@ class Deployment:
         self.spec = spec
         self._secret = secret
         self._proxy_seconds = proxy_seconds
-        """Longest wait for the proxy. None or 0: the default, since later steps need the proxy."""
+        """Timeout for the proxy. None or 0 selects the default, since later steps need it."""
         self._waiting = waiting
         self._group = Group(cluster, spec)
         secrets = [secret.manifest(spec)] if secret else []
@@ -165,7 +165,7 @@ class Deployment:
         """The manifests, in the order in which they are applied."""
 
     def version(self) -> tuple[int, int]:
-        """Return the release of the API server.
+        """Return the major and minor version of the API server.
 
         Raises:
             ClusterError: It does not answer.
@@ -173,10 +173,10 @@ class Deployment:
         return self.cluster.version()
 
     def look(self) -> Facts:
-        """Return the deployment as it is in the cluster.
+        """Read the deployment's current state from the cluster.
 
         Raises:
-            ClusterError: It may not be read, or the cluster does not answer.
+            ClusterError: Access is denied, or the cluster is unreachable.
         """
         cluster, spec = self.cluster, self.spec
         refs = [ref_of(item) for item in self.objects if item["kind"] != NAMESPACE.kind]
@@ -208,7 +208,7 @@ class Deployment:
         )
 
     def with_topology(self, found: Facts) -> Facts:
-        """Add the facts that a restart or a change of topology needs, and leftover objects.
+        """Add the facts needed for a restart or topology change, including unused objects.
 
         Raises:
             ClusterError: The cluster does not answer.
@@ -252,12 +252,12 @@ class Deployment:
         if not metadata.is_plain(spec):
             return
         yield Ref(CONFIG_MAP, dashboard.name(spec), spec.namespace)
-        # `apply` never removes a backup, and the proof of an archive mounts the scripts.
+        # `apply` never removes a backup, and its restore test mounts the scripts.
         if not self._existing([Ref(CRON_JOB, metadata.proof_name(spec), spec.namespace)]):
             yield Ref(CONFIG_MAP, workload.name(spec), spec.namespace)
 
     def _existing(self, refs: Iterable[Ref]) -> dict[Ref, Manifest]:
-        """Return those of the objects that exist and may be read."""
+        """Fetch the given objects, skipping any that are missing or not readable."""
         return {
             ref: manifest for ref in refs if isinstance(manifest := self._get_if_allowed(ref), dict)
         }
@@ -308,7 +308,7 @@ class Deployment:
                     yield (pod, container, port), missing
 
     def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
-        """Return the template that a pod was created from, which its StatefulSet's revision keeps.
+        """Return the template a pod was created from, as stored in its ControllerRevision.
 
         Raises:
             ClusterError: The cluster does not answer.
@@ -321,7 +321,7 @@ class Deployment:
         return template
 
     def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
-        """Return those of the rights that the user does not have.
+        """Return the given permissions that the user lacks.
 
         Raises:
             ClusterError: The cluster does not answer.
@@ -350,7 +350,7 @@ class Deployment:
         return self.cluster.take_warnings()
 
     def apply(self, manifest: Manifest, *, force: bool) -> None:
-        """Apply an object; doing it twice changes nothing.
+        """Apply a manifest. This operation is idempotent.
 
         Raises:
             ClusterError: It is refused.
@@ -375,12 +375,12 @@ class Deployment:
         """Have a server rewrite its append-only file.
 
         Raises:
-            ClusterError: It did not.
+            ClusterError: The rewrite failed.
         """
         rewrite.rewrite(self.cluster, pod)
 
     def hand_over(self) -> None:
-        """Make the first of several servers master, and suspend failover.
+        """Promote the first server to master and suspend failover.
 
         Raises:
             ClusterError: `cluster.not_serving`: that did not succeed in time.
@@ -388,7 +388,7 @@ class Deployment:
         self._group.hand_over()
 
     def resume_failover(self) -> None:
-        """Let the sentinels fail over again, if a hand-over has suspended that.
+        """Re-enable Sentinel failover if it was suspended for a switchover.
 
         Raises:
             ClusterError: A pod refuses.
@@ -412,7 +412,7 @@ class Deployment:
             seconds = self._proxy_seconds or AVAILABLE_SECONDS
         else:
             seconds = AVAILABLE_SECONDS + liveness.start_budget(specs.maxmemory(self.spec))
-        # Polled, since roles written for earlier releases may not watch Deployments.
+        # Poll, because RBAC roles from earlier versions may not allow watching Deployments.
         start, pause, timer = time.monotonic(), threading.Event(), TroubleTimer()
         while True:
             live = self.cluster.get(ref)
@@ -435,12 +435,12 @@ class Deployment:
         """Merge changes into an object.
 
         Raises:
-            ClusterError: It is refused, or not there.
+            ClusterError: The patch was rejected, or the object does not exist.
         """
         self.cluster.patch(ref, changes)
 
     def delete(self, ref: Ref, uid: str, *, orphan: bool) -> None:
-        """Delete the object with that uid and wait until it is gone; it may be gone already.
+        """Delete the object with the given UID, if it exists, and wait until it is gone.
 
         Args:
             ref: The object.
@@ -453,10 +453,10 @@ class Deployment:
         try:
             self.cluster.delete(ref, orphan=orphan, uid=uid)
         except ClusterError as error:
-            # The StatefulSet may have replaced its pod meanwhile, which is what was wanted.
+            # Ignore the conflict if the StatefulSet has already replaced the pod.
             if error.code != "cluster.conflict" or ref.kind != POD or self._is_there(ref, uid):
                 raise
-        if ref.kind != POD:  # the StatefulSet creates the next pod when this one has ended
+        if ref.kind != POD:  # the StatefulSet recreates a pod once it has terminated
             _wait_until_gone(self.cluster, ref, uid)
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
@@ -480,7 +480,7 @@ class Deployment:
             return Unseen(error.why)
 
     def _server(self, pod: Manifest | None) -> Server | None:
-        """Ask the running server for its version, if the spec has another image."""
+        """Query the running server's version if the config specifies a different image."""
         image = takeover.serving_image(pod)
         container = None if pod is None else takeover.server_container(pod["spec"])
         if image in {None, specs.engine_image(self.spec)} or container is None:
@@ -490,7 +490,7 @@ class Deployment:
             result = streams.run_program(
                 self.cluster, ref, container["name"], VERSION, seconds=VERSION_SECONDS
             )
-        except ClusterError:  # the tag of its image will do
+        except ClusterError:  # fall back to the image tag
             return None
         return servers.parse_version_line(result.out.decode(errors="replace"), str(image))
 
@@ -512,7 +512,7 @@ class Deployment:
 
 
 def _lacking(workload: Manifest | None, *, on_every_node: bool) -> str:
-    """Return why a workload is not available, as text to follow its name; empty if it is."""
+    """Return a phrase saying why a workload is unavailable, or an empty string if ready."""
     if workload is None or not is_observed(workload):
         return "has no pod"
     if workload["kind"] == STATEFUL_SET.kind:

@@ -1,4 +1,4 @@
-"""The state of a deployment in its cluster before it is applied: what a plan is based on."""
+"""The current cluster state of a deployment, used as the input for planning."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -14,7 +14,7 @@ from sturdis.model.servers import DATABASES, Server
 from sturdis.model.spec import Spec
 
 APPLICATION = Kind("argoproj.io", "v1alpha1", "Application", "applications")
-"""The kind of Argo CD's Application."""
+"""The Argo CD Application resource kind."""
 
 POD_LOG = Kind("", "v1", "Pod", "pods/log")
 
@@ -24,10 +24,10 @@ Observed = Manifest | Unseen | None
 
 @dataclass(frozen=True)
 class Facts:
-    """The deployment as it is in the cluster."""
+    """The current state of a deployment in the cluster."""
 
     commands: Commands
-    """Builds the command lines that messages suggest for the deployment."""
+    """Builds the command lines suggested in messages about this deployment."""
     namespace: Observed
     live: Mapping[Ref, Manifest | None]
     """Each of the deployment's objects, or None if it is missing.
@@ -35,7 +35,7 @@ class Facts:
     Kinds in `unserved` are omitted.
     """
     unserved: frozenset[Kind]
-    """Kinds of the deployment that the API server does not know."""
+    """Resource kinds that the deployment uses but the API server does not support."""
     pod: Manifest | None
     claim: Manifest | None
     storage_class: Observed
@@ -44,38 +44,38 @@ class Facts:
     page_secret_keys: frozenset[str] | Unseen | None = None
     """Like `secret_keys`, for the Secret `monitoring.board.passwordSecret`."""
     applications: frozenset[str] = frozenset()
-    """Names of the Applications of Argo CD that can be seen."""
+    """Names of the Argo CD Applications visible to the user."""
     server: Server | None = None
-    """The version that the server in the pod reports; None: it was not asked, or did not answer."""
+    """The version reported by the running server, or None if unknown."""
 
     persistence: "Persistence | Unseen | None" = None
     """The AOF state of a server that Sturdis did not deploy; None if there is no such server."""
     logins: Sequence[Login] = ()
-    """Passwords in the Secret that the running server does not know."""
+    """Passwords in the Secret that the running server does not accept yet."""
     service_pods: Mapping[Ref, Sequence[str] | Unseen] = field(default_factory=dict)
     """For each Service that Sturdis did not create, the other pods that it selects."""
     members: Sequence[Member] = ()
-    """What each pod reports, if the StatefulSet has sentinels."""
+    """The state of each pod, if the StatefulSet runs sentinels."""
     leftovers: Mapping[Ref, Manifest] = field(default_factory=dict)
-    """Objects of the sentinels, of `watch` or of the full profile that the spec no longer has."""
+    """Sentinel, `watch` or full-profile objects that the config no longer includes."""
     earlier_claims: Sequence[Ref] = ()
     """The existing PVCs of all pods but the first. Read only when the topology changes."""
     has_archiver: bool = False
     """Whether an archiver is deployed. Read only when the topology changes."""
     nodes: Mapping[str, str] = field(default_factory=dict)
-    """The node of each server's pod that has one, if the StatefulSet has sentinels."""
+    """Maps each scheduled server pod to its node, if the StatefulSet runs sentinels."""
     watch_secret_keys: frozenset[str] | Unseen | None = None
-    """As `secret_keys`, of the Secret `monitoring.watch.secret`."""
+    """Like `secret_keys`, for the Secret `monitoring.watch.secret`."""
     open_transaction: str | Unseen = ""
-    """The transaction of the pod's append-only file that has no EXEC; empty if there is none."""
+    """The unfinished transaction (no EXEC) in the pod's AOF, or an empty string."""
     running: "RunningServer | Unseen | None" = None
-    """What the new pod must fit; None if there is no data yet, or the server was not asked."""
+    """The running server's state, or None if there is no data yet or it was not queried."""
     applies_fs_group: bool | Unseen = True
-    """Whether Kubernetes gives the volume's files to a pod's fsGroup. Read only for a takeover."""
+    """Whether Kubernetes applies fsGroup to the volume. Only checked for a takeover."""
 
     @property
     def adopt_command(self) -> str:
-        """The command that takes over objects that others made, or lets Git's tool do that."""
+        """The command that adopts existing objects, or prepares them for a GitOps tool."""
         existing = filter(None, self.live.values())
         is_in_git = any(owners.git_keeper(manifest, self.applications) for manifest in existing)
         return self.commands.sturdis("apply", "--prepare" if is_in_git else "--adopt")
@@ -92,7 +92,7 @@ class Facts:
 
 
 def required_rights(spec: Spec, facts: Facts) -> list[Right]:
-    """Return what the user must be allowed to do to apply the deployment.
+    """Return the permissions required to apply the deployment.
 
     Args:
         spec: The deployment.
@@ -109,7 +109,7 @@ def required_rights(spec: Spec, facts: Facts) -> list[Right]:
 
 
 def optional_rights(spec: Spec) -> list[Right]:
-    """Return the rights that only make reports more complete."""
+    """Return the permissions that are only needed for more detailed reports."""
     here = spec.namespace
     return [
         Right("watch", manifests.EVENT, here),
@@ -123,17 +123,17 @@ def optional_rights(spec: Spec) -> list[Right]:
 
 @dataclass(frozen=True)
 class Persistence:
-    """The state of a server's append-only file, as it reports it."""
+    """The AOF state reported by a server."""
 
     is_on: bool
     is_rewriting: bool
-    """Whether it is being written for the first time, or rewritten."""
+    """Whether an AOF rewrite, or the initial write, is in progress."""
     has_failed: bool
-    """Whether its last rewrite failed."""
+    """Whether the last AOF rewrite failed."""
     version: str
-    """INFO's `redis_version`, which on Valkey is the compatible one; empty if not reported."""
+    """The `redis_version` from INFO, if any. Valkey reports a compatible Redis version."""
     settings: Mapping[str, str]
-    """The values of `dir`, `appendfilename` and `appenddirname`, as far as they are reported."""
+    """The values of `dir`, `appendfilename` and `appenddirname`, where available."""
     databases: int = DATABASES
     """The `databases` setting."""
 
@@ -150,16 +150,16 @@ class DataFile:
 
 @dataclass(frozen=True)
 class RunningServer:
-    """The server in the pod, as it reports itself. Sizes are in bytes."""
+    """Information reported by the server running in the pod. Sizes are in bytes."""
 
     used_memory: int | Unseen
     maxmemory: int = 0
-    """0 if it has no limit."""
+    """The memory limit, or 0 if there is none."""
     policy: str = ""
     needs_password: bool | None = None
-    """None if it was not asked, as a server that Sturdis rendered is not."""
+    """Whether a password is required. None if not checked, as for servers Sturdis deployed."""
     accepts_secret: bool | None = None
-    """Whether it accepts the password of the spec's Secret; None if that was not tried."""
+    """Whether the server accepts the configured Secret's password, or None if not tested."""
     user: int | None = None
-    """The user ID of its process, if that is visible."""
+    """The user ID of the server process, if known."""
     files: Sequence[DataFile] = ()

@@ -1,4 +1,4 @@
-"""Whether the spec's pod could serve the running server's data and clients.
+"""Check that the new pod is compatible with the running server's data and clients.
 
 It must be able to write the files, hold the data in memory, and accept the clients' password.
 """
@@ -17,10 +17,10 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 MOST_USED = 0.9
-"""The share of the new maxmemory that the data may take. The application needs the rest."""
+"""Maximum fraction of the new maxmemory that existing data may use."""
 
 ADVISED_USED = 0.7
-"""The share that it takes with the advised limit, which is below the alert at 80%."""
+"""Memory usage that a recommended limit aims for, below the 80% alert threshold."""
 
 LIMIT_STEP = 64 << 20
 
@@ -28,7 +28,7 @@ _READ_WRITE, _READ_WRITE_SEARCH = 0o6, 0o7
 
 
 def objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield why the spec's pod would not start, or would refuse the clients."""
+    """Yield an error for each reason the new pod would fail to start or reject clients."""
     server = facts.running
     if isinstance(server, RunningServer):
         yield from _wrong_password(spec, facts, server)
@@ -37,7 +37,7 @@ def objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def unchecked(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield what the next pod depends on, but could not be checked."""
+    """Yield a warning for each requirement of the new pod that could not be checked."""
     server = facts.running
     if server is None:
         return
@@ -114,7 +114,7 @@ def _wrong_password(spec: Spec, facts: Facts, server: RunningServer) -> Iterator
 
 
 def store_password_advice(facts: Facts, secret: str, *, exists: bool) -> str:
-    """Return how to put the running server's password into a Secret, without showing it."""
+    """Return instructions for storing the server's password in a Secret without printing it."""
     kubectl, key = facts.commands.kubectl, metadata.PASSWORD_KEY
     print_it = 'printf %s "${REDISCLI_AUTH:?}"'
     if exists:
@@ -134,11 +134,11 @@ def _drops_password(spec: Spec, server: RunningServer) -> bool:
 
 
 def _excess_memory(spec: Spec, server: RunningServer) -> int:
-    """Return the size of the data if the spec leaves too little room for it; otherwise 0."""
+    """Return the used memory if the new maxmemory leaves too little headroom, otherwise 0."""
     maxmemory = specs.maxmemory(spec)
     if isinstance(server.used_memory, Unseen) or server.used_memory <= MOST_USED * maxmemory:
         return 0
-    # A server that is already full must not block a change that gives it as much room, or more.
+    # A server that is already full must not block a change that keeps or raises maxmemory.
     if server.policy == "noeviction" and 0 < server.maxmemory <= maxmemory:
         return 0
     return server.used_memory
@@ -172,7 +172,7 @@ def _advised_limit(spec: Spec, used: int) -> int:
 
 
 def advised_maxmemory(spec: Spec, facts: Facts) -> int:
-    """Return the spec's maxmemory once any advice about its memory has been followed."""
+    """Return the recommended maxmemory, or the configured value if it is large enough."""
     if isinstance(facts.running, RunningServer) and (used := _excess_memory(spec, facts.running)):
         return _advised_limit(spec, used) * specs.MAXMEMORY_PERCENT // 100
     return specs.maxmemory(spec)
@@ -204,7 +204,7 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
     folder, first = server.files[0].path, unwritable[0]
     if server.user == 0:
         change = ["chown", "-R", f"{USER}:{USER}", folder]
-    else:  # only root can give files away
+    else:  # only root can change file ownership
         change = ["chmod", "-R", "a+rwX", *_topmost(unwritable)]
     inside = ("exec", metadata.pod_name(spec), "-c", container["name"], "--")
     yield takeover.refused(
@@ -222,13 +222,13 @@ def _unwritable_files(spec: Spec, facts: Facts, server: RunningServer) -> Iterat
 
 
 def _topmost(files: list[DataFile]) -> list[str]:
-    """Return the paths that are not inside another of them."""
+    """Return the paths that are not nested under another path in the list."""
     paths = [file.path for file in files]
     return [path for path in paths if not any(path.startswith(f"{other}/") for other in paths)]
 
 
 def matching_lines(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield the lines that make the spec's memory and password match the running server."""
+    """Yield the memory and password config lines needed to match the running server."""
     server = facts.running
     if not isinstance(server, RunningServer):
         return

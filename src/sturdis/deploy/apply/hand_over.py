@@ -1,4 +1,4 @@
-"""Makes the first pod master and suspends failover before scaling in, and can undo that.
+"""Promote the first pod and suspend failover before scaling in, or resume failover.
 
 Commands to servers and sentinels run inside their pods, which have the password:
 docs/move-or-scale.md#how-it-works.
@@ -25,7 +25,7 @@ SCRIPT_SECONDS = 40.0
 """Timeout of each script that runs in a pod."""
 
 HAND_OVER_SECONDS = 120.0
-"""Time limit of a hand-over. It takes about 15 s, mostly until sentinels see a new priority."""
+"""A handover usually takes about 15s, mostly waiting for sentinels to see a new priority."""
 
 POLL_SECONDS = 0.5
 
@@ -76,14 +76,14 @@ must sentinel set "$master_name" down-after-milliseconds {DOWN_AFTER}
 
 
 class Group:
-    """The three pods of a Sentinel deployment, even if the spec now says `topology: single`."""
+    """The three pods of a Sentinel deployment, even if the config says `topology: single`."""
 
     def __init__(self, cluster: Cluster, spec: Spec) -> None:
         self._cluster = cluster
         self._spec = spec
 
     def look(self) -> tuple[Member, ...]:
-        """Return all members, in the order of the pods.
+        """Return the state of each member, ordered by pod number.
 
         Raises:
             ClusterError: The cluster does not answer.
@@ -119,7 +119,7 @@ class Group:
         Raises:
             ClusterError: A pod refuses, or cannot be reached any more.
         """
-        # The first pod comes first: its marker is what lets a single server start.
+        # Start with the first pod, because its marker allows a standalone server to start.
         for member in self.look():
             if member.is_suspended or (member.sentinel and member.is_marked):
                 self._run(member.name, RESUME)

@@ -1,4 +1,4 @@
-"""The lines that make a spec match the deployment that it is to take over."""
+"""Suggest config changes that match an existing deployment before adopting it."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,7 @@ from sturdis.text import units
 
 
 def with_lines(error: SturdisError, spec: Spec, facts: Facts) -> SturdisError:
-    """Add all lines that the spec lacks to a refusal, so that one edit fixes every mismatch."""
+    """Append all suggested config lines to an error, so one edit fixes every mismatch."""
     if lines := [*_lines(spec, facts)]:
         file = facts.commands.spec_file or "sturdis.yaml"
         error.do += f"\nTo match the running server, merge these lines into {file}:"
@@ -43,7 +43,7 @@ def _storage_keys(spec: Spec, facts: Facts, live: Manifest) -> Iterator[tuple[st
     if claim is None:
         return
     size = units.parse_bytes(claim["spec"]["resources"]["requests"]["storage"])
-    # A claim that is too small for the memory must grow instead, as the refusal says.
+    # A PVC that is too small for maxmemory must be expanded instead, as the error explains.
     is_large_enough = size >= STORAGE_FACTOR * fit.advised_maxmemory(spec, facts)
     if size != specs.storage_size(spec) and is_large_enough:
         yield "size", units.canonical_bytes(size)

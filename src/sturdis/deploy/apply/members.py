@@ -1,6 +1,6 @@
-"""The pods of a deployment with sentinels, and the next move that makes the first one master.
+"""Parse the state of Sentinel pods and choose the next step to promote the first pod.
 
-Each move is decided from what the pods report now, so an interrupted hand-over is simply repeated.
+Each step depends only on the pods' current state, so an interrupted handover can be rerun.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -16,23 +16,23 @@ SECTION = "--- "
 
 @dataclass(frozen=True)
 class SentinelState:
-    """What the sentinel of a pod reports."""
+    """The state reported by a pod's sentinel."""
 
     master: str
-    """The address of the master that it names."""
+    """The master's address according to this sentinel."""
     is_failing_over: bool = False
     is_suspended: bool = False
     preferred: frozenset[str] = frozenset()
-    """Addresses of the replicas that it knows to have the priority `PREFERRED`."""
+    """Addresses of the replicas that this sentinel sees with priority `PREFERRED`."""
 
 
 @dataclass(frozen=True)
 class Member:
-    """One pod, as its server and its sentinel report it."""
+    """The state of one pod's server and sentinel."""
 
     name: str
     role: str = ""
-    """`master` or `slave`; empty: the server does not answer."""
+    """`master` or `slave`, or empty if the server is not responding."""
     address: str = ""
     """The IP address of the pod's Service; empty if unknown."""
     is_alone: bool = False
@@ -45,7 +45,7 @@ class Member:
     sentinel: SentinelState | None = None
     """The state of the pod's sentinel; None if it does not answer."""
     trouble: str = ""
-    """Why the pod could not be asked."""
+    """The reason the pod could not be queried."""
 
     @property
     def is_suspended(self) -> bool:
@@ -54,7 +54,7 @@ class Member:
 
 
 def parse(name: str, report: str) -> Member:
-    """Return the member that printed `report`: the output of `hand_over.REPORT`."""
+    """Parse the output of `hand_over.REPORT` for one pod."""
     sections: dict[str, list[str]] = {}
     lines: list[str] = []
     for line in report.splitlines():
@@ -98,7 +98,7 @@ def _sentinel(master: Mapping[str, str], replicas: Sequence[str]) -> SentinelSta
 
 
 class Verb(Enum):
-    """What a hand-over does next."""
+    """The next action in a master handover."""
 
     BLOCKED = "blocked"
     """No step is possible, and waiting may not help."""
@@ -113,11 +113,11 @@ class Verb(Enum):
 
 @dataclass(frozen=True)
 class Move:
-    """One move of a hand-over."""
+    """One step of a master handover."""
 
     verb: Verb
     pods: tuple[str, ...] = ()
-    """The names of the pods to run it on."""
+    """The names of the pods to run the step on."""
     why: str = ""
     """Why the hand-over is waiting or blocked."""
 
@@ -143,7 +143,7 @@ def next_move(members: Sequence[Member]) -> Move:
 
 
 def _towards_end(members: Sequence[Member]) -> Move:
-    """Return the move while the first member is master, and all sentinels name it."""
+    """Return the next step once all sentinels agree that the first pod is master."""
     if active := tuple(
         member.name for member in members if member.sentinel and not member.is_suspended
     ):
@@ -187,7 +187,7 @@ def _towards_switch(first: Member, master: Member, members: Sequence[Member]) ->
 def _towards_agreement(
     first: Member, dissenting: Sequence[Member], members: Sequence[Member]
 ) -> Move:
-    """Return the move while the first member is master, and some sentinels name another."""
+    """Return the next step when the first pod is master but some sentinels disagree."""
     if len(dissenting) == sum(member.sentinel is not None for member in members):
         for member in dissenting:
             # Only a former master that now replicates from the first pod is known to have no newer

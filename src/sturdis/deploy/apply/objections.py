@@ -1,4 +1,4 @@
-"""Reasons not to apply a deployment, found before anything is changed."""
+"""Preflight checks that run before a deployment is applied."""
 
 from collections.abc import Iterator, Sequence
 
@@ -55,7 +55,7 @@ def _terminating_claim(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield an error if the spec drops the archive that an empty pod is waiting to restore."""
+    """Yield an error if the config removes a backup that a pod is waiting to restore from."""
     live = facts.stateful_set(spec)
     if live is None or facts.pod is None or not is_restoring(facts.pod):
         return
@@ -72,7 +72,7 @@ def _awaited_archive(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
-    """Refuse if applying would fail, do harm, or be undone.
+    """Raise an error if applying would fail, cause damage, or be reverted.
 
     Args:
         spec: The deployment.
@@ -80,8 +80,8 @@ def refuse(spec: Spec, facts: Facts, *, adopt: bool) -> None:
         adopt: Whether objects that others made may be taken over.
 
     Raises:
-        ClusterError: The first reason not to.
-        DataError: `data.newer_server`: the server could not read the data.
+        ClusterError: A preflight check failed.
+        DataError: `data.newer_server` if the new server could not read the data.
     """
     objection = next(_objections(spec, facts, adopt=adopt), None)
     if objection is not None:
@@ -110,7 +110,7 @@ def _objections(spec: Spec, facts: Facts, *, adopt: bool) -> Iterator[SturdisErr
 
 
 def to_new_pod(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
-    """Yield why the spec's pod would not start, or not serve the data of the present one."""
+    """Yield errors if the new pod would fail to start or to serve the existing data."""
     for error in _to_new_pod(spec, facts):
         yield matching.with_lines(error, spec, facts)
 
@@ -174,7 +174,7 @@ def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterErr
     foreign = [
         (ref, manifest) for ref, manifest in existing.items() if not owners.is_ours(manifest)
     ]
-    # The error names the first, so prefer a StatefulSet or Service.
+    # The error message shows the first object, so prefer a StatefulSet or Service.
     foreign.sort(key=lambda pair: pair[0].kind not in {STATEFUL_SET, SERVICE})
     if foreign:
         yield applied_by_others(
@@ -187,7 +187,7 @@ def _foreign(existing: dict[Ref, Manifest], facts: Facts) -> Iterator[ClusterErr
 
 
 def applied_by_others(ref: Ref, *, why: str, do: str) -> ClusterError:
-    """Return the error that an object exists, but was not created by `sturdis apply`."""
+    """Build the error for an existing object that `sturdis apply` did not create."""
     what = f"{ref} already exists, and was not created by `sturdis apply`"
     return ClusterError("cluster.foreign", what, why=why, do=do)
 
@@ -199,7 +199,7 @@ def _makers(manifest: Manifest) -> str:
 
 
 def foreign_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield why a new StatefulSet would not adopt the pod that has its name."""
+    """Yield errors if a new StatefulSet could not adopt the existing pod."""
     yield from _owned_pod(spec, facts)
     pod = _pod_without_set(spec, facts)
     labels = {} if pod is None else pod["metadata"].get("labels") or {}
@@ -244,7 +244,7 @@ def _claim_mismatch(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
-    """Yield the error that a claim has another storage class than the spec."""
+    """Yield an error if the PVC's storage class differs from the configured one."""
     actual, wanted = class_of(claim), specs.storage_class(spec)
     if wanted and actual != wanted:
         yield ClusterError(
@@ -257,7 +257,7 @@ def wrong_storage_class(spec: Spec, claim: Manifest) -> Iterator[ClusterError]:
 
 
 def claim_too_large(spec: Spec, has: int) -> ClusterError:
-    """Return the error that a claim requests `has` bytes, more than the spec."""
+    """Build the error for a PVC of `has` bytes that is larger than the configured size."""
     return ClusterError(
         "cluster.claim",
         _sizes(spec, has),
@@ -285,7 +285,7 @@ def _sizes(spec: Spec, requested: int) -> str:
 
 
 def grow_claim_command(spec: Spec, facts: Facts) -> str:
-    """Return the kubectl command that resizes the PVCs, for a StatefulSet that `grow` refuses."""
+    """Return a kubectl command that resizes the PVCs when `sturdis grow` cannot be used."""
     asked = units.canonical_bytes(specs.storage_size(spec))
     patch = f'{{"spec":{{"resources":{{"requests":{{"storage":"{asked}"}}}}}}}}'
     claims = [metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec)]
@@ -316,7 +316,7 @@ def _incomplete_secret(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def _secret_problem(secret: str, keys: object, missing: Sequence[str]) -> str:
-    """Return that a Secret does not exist (`keys` is None), or which keys it is missing."""
+    """Describe a Secret that is missing keys, or that does not exist if `keys` is None."""
     if keys is None:
         return f"Secret {secret} does not exist"
     return f"Secret {secret} is missing the {'keys' if missing[1:] else 'key'} {', '.join(missing)}"
@@ -380,9 +380,9 @@ def _saved_secret_command(spec: Spec, facts: Facts) -> str:
 def _passwords_command(
     spec: Spec, facts: Facts, name: str, keys: Sequence[str], *, exists: bool
 ) -> str:
-    """Return the command that gives a Secret random passwords, without showing them.
+    """Return a command that stores random passwords in a Secret without printing them.
 
-    Its other keys stay, since clients may use them.
+    Other keys are left unchanged, since clients may use them.
     """
     kubectl = facts.commands.kubectl
     each, password = f"for key in {' '.join(keys)}; do", "$(openssl rand -hex 32)"

@@ -1,6 +1,6 @@
-"""Generates the passwords of a new deployment. An existing one keeps what it has.
+"""Generate passwords for a new deployment. Existing deployments are left unchanged.
 
-They are written into a Secret, and nowhere else. docs/decisions/clients.md#open-by-default.
+Passwords are only stored in a Secret. See docs/decisions/clients.md#open-by-default.
 """
 
 import secrets
@@ -22,7 +22,7 @@ BYTES = 24
 
 @dataclass(frozen=True)
 class NewSecret:
-    """A Secret that a new deployment gets."""
+    """A Secret with generated passwords for a new deployment."""
 
     name: str
     passwords: Mapping[str, str] = field(repr=False)
@@ -37,10 +37,10 @@ class NewSecret:
 def close(cluster: Cluster, spec: Spec) -> tuple[Spec, NewSecret | None]:
     """Password-protect a new deployment. Return its spec, and the Secret to create or None.
 
-    A deployment that already runs without a password is left so, since its clients send none.
+    An existing deployment without a password is left open, because its clients do not authenticate.
 
     Raises:
-        ClusterError: It may not be looked at, or the cluster does not answer.
+        ClusterError: Access is denied, or the cluster is unreachable.
     """
     if spec.access.open or spec.access.password_secret:
         return spec, None

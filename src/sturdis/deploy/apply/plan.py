@@ -1,4 +1,4 @@
-"""The steps of applying: decided from the cluster's state, confirmed, then executed."""
+"""Plan and execute the steps of `sturdis apply`."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -36,7 +36,7 @@ FILLED_IN = {"podManagementPolicy": "OrderedReady"}
 
 
 class Action(Enum):
-    """What is done to one object."""
+    """The action to take on a Kubernetes object."""
 
     CREATE = "create"
     CHANGE = "change"
@@ -77,35 +77,35 @@ class Step:
     action: Action
     ref: Ref
     manifest: Manifest | None = None
-    """What is applied, or merged into a pod or claim."""
+    """The manifest to apply, or the patch for a pod or PVC."""
     uid: str | None = None
     """The UID of the object to delete. A newer object of the same name is left alone."""
     changes: Sequence[Change] = ()
     note: str = ""
     force: bool = False
-    """Take over fields that belong to others."""
+    """Whether to take ownership of fields from other field managers."""
     logins: Sequence[Login] = ()
     """The passwords to add to the running server's ACL users."""
 
     @property
     def is_change(self) -> bool:
-        """Whether it changes the cluster."""
+        """Whether this step modifies the cluster."""
         return self.action in CHANGING
 
 
 @dataclass(frozen=True)
 class Plan:
-    """All steps, in their order."""
+    """The ordered steps needed to apply a deployment."""
 
     commands: Commands
-    """Builds the command lines that messages suggest for the deployment."""
+    """Builds the command lines suggested in messages about this deployment."""
     steps: Sequence[Step]
     warnings: Sequence[str] = ()
-    """Warnings about the plan, including those of the API server's admission control."""
+    """Warnings about the plan, including admission warnings from the API server."""
     downtime: str = ""
     """A description of how long writes will pause; empty if no server or proxy restarts."""
     unchecked: Sequence[str] = ()
-    """What the next pod depends on, but could not be checked. These are among the warnings."""
+    """Requirements of the new pod that could not be checked. Also included in the warnings."""
 
     @property
     def changing(self) -> Sequence[Step]:
@@ -121,9 +121,9 @@ class Plan:
 def intend(
     spec: Spec, objects: Sequence[Manifest], facts: Facts, *, adopt: bool
 ) -> tuple[Step, ...]:
-    """Return what each object needs, as far as that is known without a dry run.
+    """Return a preliminary step for each object, before any dry run.
 
-    Only a dry run shows which changes a step `CHANGE` makes, if any.
+    A dry run is needed to find out what a `CHANGE` step would actually modify.
 
     Args:
         spec: The deployment.
@@ -221,7 +221,7 @@ def label_step(spec: Spec, facts: Facts) -> Step | None:
 
 
 def _is_left_behind(spec: Spec, pod: Manifest) -> bool:
-    """Return whether a pod has the deployment's claim, and has lost its former StatefulSet."""
+    """Return whether a pod mounts the deployment's PVC but has no controller."""
     has_claim = metadata.claim_name(spec) in manifests.claims_of(pod["spec"]).values()
     return has_claim and not owners.controller(pod)
 
@@ -230,9 +230,9 @@ def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
     """Return a step with the changes that a dry run showed.
 
     Args:
-        step: Of the actions `CREATE`, `CHANGE` or `RECREATE`.
-        live: The object as it is.
-        result: The object after the dry run.
+        step: A `CREATE`, `CHANGE` or `RECREATE` step.
+        live: The object currently in the cluster.
+        result: The object returned by the dry run.
     """
     if live is None or step.action is Action.CREATE:
         return step
@@ -248,14 +248,14 @@ def tried(step: Step, live: Manifest | None, result: Manifest) -> Step:
 def untried(
     step: Step, live: Manifest | None, refusal: ClusterError, *, has_namespace: bool
 ) -> Step | None:
-    """Return the step to use after its dry run was refused; None if the plan must fail.
+    """Return a fallback for a step whose dry run was rejected, or None if that is fatal.
 
     Args:
-        step: The step.
-        live: The object as it is.
-        refusal: What the API server said.
-        has_namespace: Whether the step's namespace exists. If not, the dry run was made in another,
-            whose policies say nothing about this one.
+        step: The rejected step.
+        live: The object currently in the cluster.
+        refusal: The error from the API server.
+        has_namespace: Whether the step's namespace exists. If not, the dry run used another
+            namespace, which may have different policies.
     """
     if step.ref.kind == NAMESPACE and live is not None and refusal.code == "cluster.forbidden":
         difference = next(manifests.drift(step.manifest, live), None)
@@ -287,14 +287,14 @@ def _admitted(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def policy_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield warnings on clients that lose access when the NetworkPolicy is replaced."""
+    """Yield warnings about clients that lose access when the NetworkPolicy is replaced."""
     for ref, live in facts.live.items():
         if (ref.kind.kind, ref.name) == ("NetworkPolicy", spec.name):
             yield from narrowing_warnings(spec, live)
 
 
 def rights(steps: Sequence[Step]) -> list[Right]:
-    """Return the rights that steps need beyond those for applying."""
+    """Return the additional permissions that the given steps require."""
     needed = []
     for step in steps:
         if step.action in DELETING:
@@ -309,7 +309,7 @@ def rights(steps: Sequence[Step]) -> list[Right]:
 
 
 def _blocked(spec: Spec, facts: Facts, steps: Sequence[Step]) -> Iterator[Step]:
-    """Yield the replacement of a pod that is not ready: its StatefulSet would wait for it.
+    """Yield a step that replaces an unready pod, which would otherwise block the rollout.
 
     Kubernetes documents this as a known issue: StatefulSets, Forced rollback.
     """
@@ -339,7 +339,7 @@ def _uid(manifest: Manifest) -> str:
 
 
 class Writer(Protocol):
-    """Changes objects of a cluster; every method is idempotent."""
+    """Interface for modifying cluster objects. All methods are idempotent."""
 
     def apply(self, manifest: Manifest, *, force: bool) -> None:
         """Apply an object."""
@@ -357,17 +357,17 @@ class Writer(Protocol):
         """Have a server rewrite its append-only file."""
 
     def hand_over(self) -> None:
-        """Make the first of several servers master, and suspend failover."""
+        """Promote the first server to master and suspend failover."""
 
     def resume_failover(self) -> None:
-        """Let the sentinels fail over again."""
+        """Re-enable automatic Sentinel failover."""
 
     def wait_available(self, ref: Ref) -> None:
         """Wait until a workload has the pods that the next step needs."""
 
 
 def execute(plan: Plan, writer: Writer, done: Callable[[Step], None]) -> None:
-    """Carry out the steps of a plan that change something.
+    """Execute the steps of a plan that modify the cluster.
 
     Args:
         plan: The plan that was confirmed.

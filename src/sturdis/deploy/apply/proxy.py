@@ -12,7 +12,9 @@ from sturdis.model.spec import Spec
 
 
 def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> tuple[Trouble, ...]:
-    """Return one problem of each kind; none if no cause shows, or pods may not be listed.
+    """Return the proxy pods' problems, one per kind.
+
+    The result is empty if no cause is found or the user cannot list pods.
 
     Raises:
         ClusterError: The API server does not answer.
@@ -39,7 +41,7 @@ def proxy_troubles(cluster: Cluster, spec: Spec, workload: Manifest | None) -> t
 
 
 def _advice(cluster: Cluster, spec: Spec, pod: Manifest, trouble: Trouble) -> str:
-    """Return advice for a proxy's pod; that of `trouble` names the server's keys in the spec."""
+    """Return proxy-specific advice, since the default advice refers to server settings."""
     if trouble.about.startswith("image"):
         return (
             "check proxy.image in sturdis.yaml, or add the registry's credentials to "

@@ -1,4 +1,4 @@
-"""Has a server rewrite an append-only file with an open transaction, before its pod is replaced."""
+"""Rewrite an AOF that contains an unfinished transaction before its pod is replaced."""
 
 from collections.abc import Iterator
 
@@ -14,7 +14,7 @@ from sturdis.model.render import metadata, workload
 from sturdis.model.spec import Spec
 
 SECONDS = 600.0
-"""Longest wait for a rewrite."""
+"""Maximum time to wait for an AOF rewrite."""
 
 SCRIPT = f"""{takeover.LOGIN}
 "$cli" BGREWRITEAOF 2>&1
@@ -23,7 +23,10 @@ while "$cli" INFO persistence | grep -qE '^aof_rewrite_(in_progress|scheduled):1
 
 
 def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
-    """Return the open transaction in a pod's file; empty if it has none, or has the guard."""
+    """Return the unfinished transaction in a pod's AOF.
+
+    The result is empty if there is none, or if the pod checks its AOF at startup.
+    """
     if pod is not None and workload.has_start_script(pod):
         return ""
     container = None if pod is None else takeover.server_container(pod["spec"])
@@ -34,7 +37,7 @@ def look(cluster: Cluster, pod: Manifest | None) -> str | Unseen:
 
 
 def steps(spec: Spec, facts: Facts) -> Iterator[Step]:
-    """Yield the rewrite if the file needs one."""
+    """Yield a rewrite step if the AOF contains an unfinished transaction."""
     if isinstance(facts.open_transaction, str) and facts.open_transaction:
         note = (
             "the append-only file contains an unfinished transaction, which a restart would replay"
@@ -43,7 +46,7 @@ def steps(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Warn if the file of a server that may have left a transaction open could not be read."""
+    """Yield a warning if an at-risk AOF could not be checked for unfinished transactions."""
     live = facts.stateful_set(spec)
     is_unsafe = live is not None and not workload.survives_torn_write(live)
     if is_unsafe and isinstance(facts.open_transaction, Unseen):
@@ -54,7 +57,7 @@ def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 
 def rewrite(cluster: Cluster, ref: Ref) -> None:
-    """Have a pod's server write its append-only file anew from its memory.
+    """Run BGREWRITEAOF in a pod and wait for it to finish.
 
     Raises:
         ClusterError: `cluster.refused`: the file may still have the open transaction.

@@ -37,7 +37,7 @@ from sturdis.model.target import ClusterRequest
 
 @dataclass(frozen=True)
 class Applied:
-    """The result of applying."""
+    """The result of applying a deployment."""
 
     plan: Plan
     done: bool
@@ -49,11 +49,11 @@ class Applied:
     secret: NewSecret | None = None
     """The generated passwords; None if none were needed."""
     not_archived: Trouble | None = None
-    """Why the archiver is not storing anything; None if it works or was not checked."""
+    """The problem preventing backups, or None if backups work or were not checked."""
     crowded: tuple[str, str] | None = None
-    """Evidence and advice if a quorum of pods shares a node; None if not, or not checked."""
+    """Details and advice if a quorum of pods was found on one node, otherwise None."""
     first_proof: str = ""
-    """A note that the first test restore was started, or why not; empty if none was due."""
+    """A status message about the first restore test, or empty if none was due."""
 
 
 def apply(
@@ -113,10 +113,10 @@ def prepare(
     agree: Callable[[Plan], bool],
     done: Callable[[Step], None] = lambda _step: None,
 ) -> Applied:
-    """Get the running servers ready for the spec, whose objects Argo CD, Flux or Helm will apply.
+    """Prepare the running servers for manifests that Argo CD, Flux or Helm will apply.
 
-    That is needed for a change of topology, after a torn write, and to take over a handwritten
-    deployment. The arguments are those of `apply`.
+    This is needed for a topology change, after a partial AOF write, and when adopting a manually
+    created deployment. The arguments are the same as for `apply`.
 
     Raises:
         ClusterError: There is no such deployment, or its servers are not fit for the change.
@@ -143,7 +143,7 @@ def prepare(
 
 
 def _prepare_takeover(spec: Spec, facts: Facts, steps: list[Step], warnings: list[str]) -> None:
-    """Refuse if the jobs would not be found; else add the label for the new StatefulSet."""
+    """Check that the new pod would find the existing jobs, then add the labeling step."""
     for objection in (
         *takeover.bare_pod(spec, facts),
         *topology.foreign_objections(spec, facts),
@@ -177,7 +177,7 @@ def _rollout_seconds(spec: Spec) -> float:
 
 
 def _plan(live: Deployment, *, adopt: bool, waits: bool) -> Plan:
-    """Return the plan, or raise the reason not to apply it, before anything is changed."""
+    """Run the preflight checks and build the plan without changing anything."""
     spec, commands = live.spec, live.cluster.commands
     rights.refuse_old(live.version())
     facts = live.with_topology(live.look())

@@ -1,4 +1,4 @@
-"""Asks the running server and its volume for what the next pod depends on."""
+"""Inspect the running server and its volume to find the requirements for the new pod."""
 
 from base64 import b64decode
 
@@ -14,7 +14,7 @@ from sturdis.model.render import metadata
 from sturdis.model.spec import Spec
 
 SECONDS = 20.0
-"""Longest wait for the script."""
+"""Maximum time to wait for the script to finish."""
 
 MEMORY_SCRIPT = f"""{takeover.LOGIN_WITH_INPUT}
 "$cli" INFO memory 2>&1
@@ -29,11 +29,11 @@ process=$("$cli" INFO server 2>/dev/null | tr -d '\r' | sed -n 's/^process_id://
 [ -z "$process" ] || echo "server-user:$(awk '/^Uid:/ {{ print $3 }}' "/proc/$process/status")"
 stat -c 'file %u %g %a %n' "$1" "$1"/appendonlydir "$1"/appendonlydir/* 2>/dev/null
 """
-"""Also tries the passwords, and lists the files in the data directory $1."""
+"""Extends `MEMORY_SCRIPT` to test the passwords and list the data directory given in $1."""
 
 
 def secret_password(cluster: Cluster, spec: Spec) -> bytes:
-    """Return the clients' password in the spec's Secret; empty if there is none to read."""
+    """Return the client password from the configured Secret, or empty bytes if unavailable."""
     name = spec.access.password_secret
     try:
         secret = cluster.get(Ref(SECRET, name, spec.namespace)) if name else None
@@ -50,7 +50,7 @@ def ask(cluster: Cluster, spec: Spec, facts: Facts) -> RunningServer | Unseen:
     container = None if pod is None else takeover.server_container(pod["spec"])
     if pod is None or container is None or takeover.serving_image(pod) is None:
         return Unseen("no server is running")
-    # A failed login shows in the server's counters, so our own servers are spared the attempts.
+    # Failed logins show up in the server's metrics, so only test passwords during a takeover.
     is_takeover = takeover.is_pending(spec, facts)
     script = TAKEOVER_SCRIPT if is_takeover else MEMORY_SCRIPT
     folder = takeover.data_folder(container, takeover.data_volume(pod["spec"]))
@@ -66,7 +66,7 @@ def ask(cluster: Cluster, spec: Spec, facts: Facts) -> RunningServer | Unseen:
 
 
 def parse(text: str) -> RunningServer:
-    """Read the output of either script."""
+    """Parse the output of `MEMORY_SCRIPT` or `TAKEOVER_SCRIPT`."""
     fields = replies.parse(text)
     used_memory: int | Unseen = replies.counted_memory(fields)
     if "used_memory" not in fields:
@@ -86,7 +86,7 @@ def parse(text: str) -> RunningServer:
 
 
 def _is_refused(reply: str) -> bool | None:
-    """Return whether a reply to PING refuses the login; None if it shows neither."""
+    """Return whether a PING reply is an authentication error, or None if inconclusive."""
     if "NOAUTH" in reply or "WRONGPASS" in reply:
         return True
     return False if reply == "PONG" else None

@@ -17,10 +17,10 @@ from sturdis.model.servers import MoveVerdict, ServerMove
 from sturdis.model.spec import Spec
 
 VOLUME = "data"
-"""Name of our claim template: the claim is `data-NAME-0`."""
+"""Name of the volume claim template. The resulting PVC is `data-NAME-0`."""
 
 ELSEWHERE = ("--dir", "--appenddirname", "--appendfilename")
-"""Options that move a server's files to where ours does not look."""
+"""Server options that move the data files away from where Sturdis expects them."""
 
 
 def is_handwritten(spec: Spec, facts: Facts) -> bool:
@@ -30,7 +30,7 @@ def is_handwritten(spec: Spec, facts: Facts) -> bool:
 
 
 def is_pending(spec: Spec, facts: Facts) -> bool:
-    """Return whether a takeover is still to come, or its old pod has not been replaced yet."""
+    """Return whether the deployment has yet to be adopted or still runs its old pod."""
     if is_handwritten(spec, facts):
         return True
     if facts.pod is None:
@@ -40,7 +40,7 @@ def is_pending(spec: Spec, facts: Facts) -> bool:
 
 
 def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield why our server would not find the data of the existing StatefulSet."""
+    """Yield errors if the new server would not find the existing StatefulSet's data."""
     live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
@@ -73,7 +73,7 @@ def takeover_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield the error that a pod without a StatefulSet has another volume than ours.
+    """Yield an error if a pod without a StatefulSet does not use the expected volume.
 
     The volumes of a pod cannot be changed, so the controller could never adopt it.
     """
@@ -99,7 +99,7 @@ def bare_pod(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def foreign_services(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield the error that a Service would send its clients to a server without their data."""
+    """Yield an error if adopting a Service would cut its clients off from their data."""
     for ref, live in facts.live.items():
         if ref.kind != SERVICE or live is None or owners.is_ours(live):
             continue
@@ -133,21 +133,21 @@ def _migration(spec: Spec, facts: Facts) -> str:
 
 
 def is_unselected_by_our_labels(spec: Spec, facts: Facts) -> bool:
-    """Return whether the clients' Service selects another value for one of our labels."""
+    """Return whether the client Service's selector conflicts with the labels Sturdis sets."""
     service = facts.live.get(Ref(SERVICE, spec.name, spec.namespace))
     selector = (service["spec"].get("selector") or {}) if service else {}
     return any(selector.get(key, ours) != ours for key, ours in metadata.selector(spec).items())
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield all warnings of this module."""
+    """Yield all adoption, persistence and server version warnings."""
     yield from takeover_warnings(spec, facts)
     yield from persistence_warnings(spec, facts)
     yield from server_warnings(spec, facts)
 
 
 def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield what else adopting the existing StatefulSet would change."""
+    """Yield warnings about the side effects of adopting the existing StatefulSet."""
     live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
@@ -172,7 +172,7 @@ def takeover_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
 
 
 def _pod_domain(spec: Spec, facts: Facts, live: Manifest) -> str:
-    """Return the headless Service that gives the old pod a DNS name, unless ours keeps that."""
+    """Return the old pod's headless Service name if its DNS name will stop working."""
     name = str(live["spec"].get("serviceName") or "")
     service = facts.live.get(Ref(SERVICE, name, spec.namespace))
     has_cluster_ip = service is not None and service["spec"].get("clusterIP") != "None"
@@ -218,7 +218,7 @@ def data_volume(pod_spec: Mapping[str, Any]) -> str:
 
 
 def data_claim(spec: Spec, stateful_set: Manifest) -> str:
-    """Return the claim with the data of a StatefulSet's first pod; empty if it has none."""
+    """Return the name of the first pod's data PVC, or an empty string if it has none."""
     if template := data_template(stateful_set):
         return f"{template['metadata']['name']}-{metadata.pod_name(spec)}"
     pod_spec = stateful_set["spec"]["template"]["spec"]
@@ -255,13 +255,13 @@ def _other_claim(spec: Spec, facts: Facts, claim: str) -> ClusterError:
 
 
 def refused(spec: Spec, why: str, do: str) -> ClusterError:
-    """Return the error that the existing StatefulSet cannot be adopted with its data."""
+    """Build the error for a StatefulSet that cannot be adopted with its data."""
     what = f"cannot adopt statefulset/{spec.name} with its data"
     return ClusterError("cluster.claim", what, why=why, do=do)
 
 
 def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
-    """Yield the error that the spec's server cannot read the running one's data."""
+    """Yield an error if the configured image cannot read the running server's data."""
     old = serving_image(facts.pod)
     if old is None:
         return
@@ -278,7 +278,7 @@ def server_objections(spec: Spec, facts: Facts) -> Iterator[DataError]:
 
 
 def server_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield a warning of an upgrade that cannot be reverted, or may fail."""
+    """Yield a warning if an upgrade is irreversible or may fail."""
     if facts.claim is None:
         return
     old = serving_image(facts.pod)
@@ -335,13 +335,13 @@ def _judge_move(spec: Spec, facts: Facts, old: str) -> ServerMove:
 
 
 START = ["sh", f"{metadata.CONFIG_FOLDER}/{workload.START}"]
-"""The command of our server's container, which always keeps an append-only file."""
+"""The container command of a server deployed by Sturdis, which always has AOF enabled."""
 
 SETTING = "config-"
 """The prefix of the lines with settings in the output of `deployment.SCRIPT`."""
 
 MULTI_PART = 7
-"""First major release of Redis whose append-only file is several files, led by a manifest."""
+"""The first major Redis version that uses a multi-part AOF with a manifest."""
 
 LOGIN = """\
 [ -n "$REDISCLI_AUTH" ] || REDISCLI_AUTH=$REDIS_PASSWORD
@@ -355,10 +355,10 @@ IFS= read -r offered
 if [ -n "$offered" ] && [ "$("$cli" PING 2>/dev/null)" != PONG ]; then
   export REDISCLI_AUTH="$offered"
 fi"""
-"""Like `LOGIN`, but falls back to a password on standard input: that of the spec's Secret."""
+"""Like `LOGIN`, but falls back to the Secret's password, read from standard input."""
 
 OURS = {"appendfilename": "appendonly.aof", "appenddirname": "appendonlydir"}
-"""Settings by which our server finds its files, with their defaults."""
+"""The AOF file and directory names that Sturdis expects."""
 
 
 def parse(text: str) -> Persistence | Unseen:
@@ -391,7 +391,7 @@ def asked(stateful_set: Manifest | None, pod: Manifest | None) -> str | None:
 
 
 def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
-    """Yield why the running server's data would be lost with it."""
+    """Yield errors if replacing the running server would lose its data."""
     pod_spec = _former_pod_spec(spec, facts)
     if pod_spec is None:
         return
@@ -424,7 +424,7 @@ def persistence_objections(spec: Spec, facts: Facts) -> Iterator[ClusterError]:
 
 
 def persistence_warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Warn if the server could not be queried, so that only its arguments show an AOF."""
+    """Yield a warning if AOF persistence could only be inferred from the server's arguments."""
     if _former_pod_spec(spec, facts) is None or isinstance(facts.persistence, Persistence):
         return
     why = facts.persistence.reason if facts.persistence else "the server is not running"

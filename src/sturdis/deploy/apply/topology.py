@@ -1,4 +1,4 @@
-"""A change of `topology`: what forbids it, and what it adds to a plan: docs/move-or-scale.md."""
+"""Validate and plan a change of `topology`. See docs/move-or-scale.md."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -38,7 +38,7 @@ from sturdis.model.spec.proxy import Proxy
 
 
 def group_refs(spec: Spec) -> list[Ref]:
-    """Return the objects that a deployment can have only with sentinels."""
+    """Return references to the objects that only exist in a Sentinel deployment."""
     single = Spec(name=spec.name, namespace=spec.namespace, access=Access(network_policy=True))
     group = structs.replace(single, topology="sentinel")
     shared = set(map(manifests.ref_of, objects.deployment(single).values()))
@@ -60,12 +60,12 @@ def scales_in(spec: Spec, facts: Facts) -> bool:
 
 
 def is_changed(spec: Spec, facts: Facts) -> bool:
-    """Return whether the spec has another topology than the StatefulSet."""
+    """Return whether the configured topology differs from the live StatefulSet's."""
     return scales_out(spec, facts) or scales_in(spec, facts)
 
 
 def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
-    """Yield an error if a StatefulSet to adopt has sentinels, or the spec asks for them."""
+    """Yield an error when adopting a StatefulSet if it or the config uses Sentinel."""
     live = facts.stateful_set(spec)
     if live is None or owners.is_ours(live):
         return
@@ -87,7 +87,7 @@ def foreign_objections(spec: Spec, facts: Facts) -> Iterator[SpecError]:
 
 
 def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
-    """Yield why the topology cannot be changed now."""
+    """Yield the errors that currently prevent a topology change."""
     live = facts.stateful_set(spec)
     if live is None or not is_changed(spec, facts):
         return
@@ -106,10 +106,10 @@ def objections(spec: Spec, facts: Facts) -> Iterator[SturdisError]:
 
 
 def refuse_to_prepare(spec: Spec, facts: Facts) -> None:
-    """Refuse if the running servers cannot be prepared for the spec's topology.
+    """Raise an error if the running servers cannot be prepared for the new topology.
 
     Raises:
-        ClusterError: There are none, or they are not fit for it.
+        ClusterError: The deployment does not exist or is not ready for the change.
         SpecError: `spec.topology`.
     """
     if facts.stateful_set(spec) is None and facts.pod is None:
@@ -210,7 +210,7 @@ def _refusal(spec: Spec, why: str, do: str) -> SpecError:
 
 
 def server_steps(spec: Spec, facts: Facts) -> Iterator[Step]:
-    """Yield the hand-over, or the resumption of failover, that must precede object changes."""
+    """Yield any handover or resume-failover step that must run before objects are changed."""
     first = Ref(POD, metadata.pod_name(spec), spec.namespace)
     if scales_in(spec, facts) and members.next_move(facts.members).verb is not Verb.DONE:
         master = next(
@@ -231,7 +231,7 @@ def arrange(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[Step, ...]
     clients = Ref(SERVICE, spec.name, spec.namespace)
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
     if is_changed(spec, facts):
-        # A container that restarts reads the new scripts, which need the new pod.
+        # A restarted container would read the new scripts, which only work in the new pod.
         _move(ordered, Ref(CONFIG_MAP, workload.name(spec), spec.namespace), stateful_set)
     if scales_in(spec, facts):
         _move(ordered, clients, stateful_set, after=True)
@@ -251,7 +251,7 @@ def try_tools_image(spec: Spec, facts: Facts, steps: Sequence[Step]) -> tuple[St
     ordered = list(steps)
     stateful_set = Ref(STATEFUL_SET, spec.name, spec.namespace)
     is_new = any(step.ref == stateful_set and step.action is Action.CREATE for step in steps)
-    if is_new and spec.archive.store and facts.claim is None:  # with data it needs no archiver
+    if is_new and spec.archive.store and facts.claim is None:  # only an empty server waits for it
         archiver = Ref(DEPLOYMENT, pod_scripts.archive_name(spec), spec.namespace)
         _move(ordered, archiver, stateful_set)
         pulled = Step(Action.AWAIT, archiver, note="until its image is pulled")
@@ -314,7 +314,7 @@ def _claims(spec: Spec, facts: Facts) -> Iterator[Step]:
 
 
 def warnings(spec: Spec, facts: Facts) -> Iterator[str]:
-    """Yield the effects of a change of profile or topology, and that one node has a quorum."""
+    """Yield warnings about profile or topology changes, or a quorum of pods on one node."""
     live = facts.stateful_set(spec)
     if live is not None and workload.has_start_script(live) and metadata.is_plain(spec):
         yield plain.SCRIPT_REMOVED
@@ -349,7 +349,7 @@ def downtime_notice(spec: Spec, facts: Facts, steps: Sequence[Step]) -> str:
 
 
 def _replaces_proxy(spec: Spec, steps: Sequence[Step]) -> bool:
-    """Return whether the proxy's Deployment makes way for its DaemonSet, or the reverse."""
+    """Return whether the proxy switches between a Deployment and a DaemonSet."""
     of_proxy = [step for step in steps if step.ref.name == metadata.proxy_name(spec)]
     removed = {step.ref.kind for step in of_proxy if step.action is Action.REMOVE}
     return metadata.has_proxy(spec) and bool(removed & {manifests.DEPLOYMENT, manifests.DAEMON_SET})

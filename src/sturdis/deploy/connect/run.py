@@ -26,19 +26,19 @@ from sturdis.model.spec.load import load_spec
 from sturdis.model.target import ClusterRequest, ResolvedTarget, TargetRequest
 
 STARTUP_NODES = 3
-"""Nodes of a Redis Cluster that are printed; a client learns the others from any of them."""
+"""Number of Redis Cluster nodes to print. Clients discover the rest automatically."""
 
 
 def find_login(
     target: TargetRequest | ClusterRequest | str | None = None, spec: Spec | None = None
 ) -> Login:
-    """Return how an application logs in to a server, which need not answer now.
+    """Return the connection settings for a server, even if it is currently unreachable.
 
-    A server that answers is asked whether it is a sentinel or a node of a Redis Cluster.
+    If the server responds, detect whether it is a sentinel or a Redis Cluster node.
 
     Args:
-        target: An address, or a deployment in a cluster; None: the running `up`.
-        spec: The spec of a deployment in a cluster; None: `load_spec()`.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The config of the Kubernetes deployment. Defaults to `load_spec()`.
 
     Raises:
         UsageError: The address is invalid.
@@ -107,7 +107,7 @@ def _unseen(address: Address, error: SturdisError) -> Login:
 
 
 def _settle_user(address: Address) -> tuple[Address, tuple[str, ...]]:
-    """Decide whether a lone word before the @ is the user; add a note if that is unclear."""
+    """Decide whether the text before the @ is a username, adding a note if ambiguous."""
     if not address.lone_user or address.password or APPLICATION_PASSWORD_VARIABLE in environ:
         return address.with_lone_word_as_user(), ()
     note = (
@@ -118,7 +118,7 @@ def _settle_user(address: Address) -> tuple[Address, tuple[str, ...]]:
 
 
 def _at_sentinel(resolved: ResolvedTarget, identity: Identity) -> Login:
-    """Return the login through sentinels, whose master may be out of reach from here."""
+    """Return Sentinel connection settings, even if the master is unreachable from here."""
     is_open = identity.address.password is None and identity.address.username is None
     try:
         server = enter(resolved, identity)
@@ -157,7 +157,7 @@ def _by_sentinels(spec: Spec, secret: str) -> Login:
 
 
 def _in_cluster(target: ClusterRequest, spec: Spec) -> Login:
-    from sturdis.access.kubernetes import api, pod  # take long to import
+    from sturdis.access.kubernetes import api, pod  # slow to import
 
     with api.connect(target, spec) as (cluster, running):
         secret = running.access.password_secret
@@ -173,7 +173,7 @@ def _in_cluster(target: ClusterRequest, spec: Spec) -> Login:
         notes = tuple(filter(None, [network.lost_node_notice(running)]))
         if metadata.is_replicated(running):
             secret = secret or metadata.secret_name(running)
-            if not uses_tls:  # sentinels name the port without TLS; the proxy has both
+            if not uses_tls:  # sentinels only announce the plaintext port, the proxy has both
                 return structs.replace(_by_sentinels(running, secret), notes=notes)
         address = Address(host, TLS_PORT, tls=NO_FILES) if uses_tls else Address(host, REDIS_PORT)
         return Login(

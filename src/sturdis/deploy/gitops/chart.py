@@ -1,4 +1,4 @@
-"""Renders a sturdis.yaml as a Helm chart, for a release of its own or as a dependency.
+"""Render sturdis.yaml as a Helm chart that can be installed alone or as a dependency.
 
 Without values, the chart installs the rendered objects of an environment as they are. With values,
 it fills in a template that is derived from the same code: docs/decisions/kubernetes.md#helm-chart.
@@ -32,7 +32,7 @@ from sturdis.model.spec import Spec, overrides, rules
 from sturdis.model.spec.file import SpecFile
 
 BASE = "base"
-"""The only environment of a spec that defines none."""
+"""The environment name used when the config defines no environments."""
 
 SERIES = "1.0.0"
 """Base version of every chart. A digest of the content is appended as build metadata."""
@@ -64,8 +64,9 @@ ELSEWHERE = (
     "release's, {{ .Release.Namespace }}. All environments share it; for another, render a "
     "spec with that namespace into another folder."
 )
-"""Warning for a release in another namespace than the spec's. It is no error, since an
-application's chart may have this one as a dependency."""
+"""Warning shown when the release namespace differs from the configured one.
+
+This is not an error, because the chart may be a dependency of an application's chart."""
 
 NOTES = """\
 Clients reach it at %(address)s
@@ -101,11 +102,11 @@ CONSTANTS = {
     ),
     "record": RECORD,
 }
-"""Constants of `render` and of the spec's rules that the chart's templates also need."""
+"""Rendering and validation constants shared with the chart's templates."""
 
 
 def chart(file: SpecFile) -> Tree:
-    """Return the files of the chart, in the order of their paths."""
+    """Return the chart's files, sorted by path."""
     spec = file.base.spec
     deployments = {name: item.spec for name, item in file.environments.items()} or {BASE: spec}
     files = {f"environments/{name}.yaml": _objects(item) for name, item in deployments.items()}
@@ -137,8 +138,8 @@ def sums_path(file: SpecFile) -> str:
 def _templates(file: SpecFile, deployments: Mapping[str, Spec]) -> dict[str, str]:
     """Return the named templates, and the data that they read.
 
-    Helm has one namespace of templates for a parent and all its subcharts, which may come from
-    other specs and releases. So each name has a digest of what it defines.
+    Helm shares one template namespace between a parent chart and its subcharts, which may come from
+    other configs or Sturdis versions. Each name therefore includes a content digest.
     """
     helpers = {name: _helper(name) for name in HELPERS}
     prefix = f"sturdis.{_digest(''.join(helpers.values()))}"
@@ -170,7 +171,10 @@ def _helper(name: str) -> str:
 
 
 def _deployment(base: Spec, spec: Spec, options: str, template: str) -> dict[str, Any]:
-    """Return an environment's entry in deployments.yaml; `options` is its `--env` for advice."""
+    """Return an environment's entry in deployments.yaml.
+
+    `options` is the `--env` argument to include in suggested commands.
+    """
     return {
         "name": spec.name,
         "namespace": spec.namespace,
@@ -245,7 +249,7 @@ def _objects(spec: Spec) -> str:
 
 
 def _installed(spec: Spec) -> Iterator[Manifest]:
-    """Yield all objects but the namespace, which Helm would delete with the data in it."""
+    """Yield every object except the Namespace, which Helm would delete along with its data."""
     for manifest in objects.deployment(spec).values():
         if manifest["kind"] != NAMESPACE.kind:
             yield objects.for_helm(manifest)

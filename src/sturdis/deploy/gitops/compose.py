@@ -44,11 +44,13 @@ PASSWORDS = {
 """Maps each key of the password Secret to the variable in .env that replaces it."""
 
 INSTALLATION = "REDIS_INSTALLATION"
-"""Variable that identifies the host to the archive, as the CA certificate identifies a cluster. It
-keeps a copy of the file on a laptop from writing into the production archive."""
+"""Environment variable that identifies the host that owns the backup.
+
+It serves the same purpose as a cluster's CA certificate: a copy of the Compose file on a laptop
+cannot write to the production backup."""
 
 ARCHIVE_KEY = "STURDIS_KEY"
-"""Variable of .env that takes the place of the Secret of `archive.keySecret`."""
+"""The .env variable used instead of the `archive.keySecret` Secret."""
 
 BUCKET_VARIABLES = (
     "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION",
@@ -63,10 +65,10 @@ STORE_VARIABLES = {
     ),
     "gs": ("GOOGLE_SERVICE_ACCOUNT_KEY",),
 }  # fmt: skip
-"""The variables that the archiver gets, by the scheme of its store."""
+"""Environment variables passed to the backup process, by URL scheme."""
 
 ROLE = "sturdis/role"
-"""Label of each service, by which the server is found after the deployment was renamed."""
+"""Service label used to find the server even after the deployment is renamed."""
 
 ADVICE = {
     "then sturdis apply": "render again, then docker compose up --detach",
@@ -83,7 +85,8 @@ Service = dict[str, Any]
 def model(spec: Spec) -> dict[str, Any]:
     """Return the content of the Compose file.
 
-    It has no project name: merged into an application's file, that would rename its volumes.
+    The project name is omitted, because merging it into an application's Compose file would rename
+    that application's volumes.
 
     Raises:
         SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
@@ -117,14 +120,14 @@ def model(spec: Spec) -> dict[str, Any]:
 
 
 def text(spec: Spec, environment: str | None = None) -> str:
-    """Return the Compose file, whose first line names the environment; see `model`."""
+    """Render the Compose file as YAML, recording the environment in its header comment."""
     option = f" --env {environment}" if environment else ""
     note = NOTE.format(f"sturdis render --as compose{option}")
     return yamltext.document(model(spec), note, compact=metadata.is_plain(spec))
 
 
 def warnings(spec: Spec) -> Iterator[str]:
-    """Yield warnings of a missing password, a too old image, and settings that Compose lacks."""
+    """Yield warnings about a missing password, an outdated image or unsupported settings."""
     if spec.access.password_secret is None:
         yield (
             f"{spec.name} has no password, so its port is only published on {LOOPBACK}\n"
@@ -142,7 +145,7 @@ def warnings(spec: Spec) -> Iterator[str]:
 
 
 def shadowing_warning(name: str) -> str:
-    """Return the warning for a file of `SHADOWED`."""
+    """Return the warning for an existing Compose file that compose.yaml would shadow."""
     return (
         f"Docker Compose will read {COMPOSE} instead of {name}\n"
         f"to use both, render into another directory with -o DIR, delete this {COMPOSE}, and add "
@@ -201,7 +204,7 @@ def _require_possible(spec: Spec) -> None:
 
 
 def _unique_name(spec: Spec) -> str:
-    """Return the name of the server's container, with which that of its volume begins.
+    """Return the server's container name, which is also the prefix of its volume name.
 
     Neither depends on the project's folder, so the data survive a move. A second project with the
     same spec fails on the container's name, instead of running two servers on one volume.
@@ -214,7 +217,7 @@ def _volume(spec: Spec) -> str:
 
 
 def _files(spec: Spec, config: Manifest) -> dict[str, str]:
-    """Return the files of the ConfigMap, with the addresses and the advice of Compose."""
+    """Return the ConfigMap's files with addresses and error hints adapted for Compose."""
     files: dict[str, str] = dict(config["data"])
     offline = (
         f"docker compose stop {spec.name}, then docker compose run --rm --entrypoint sh {spec.name}"
@@ -235,7 +238,7 @@ def _files(spec: Spec, config: Manifest) -> dict[str, str]:
 
 
 def _reassigned(script: str, **values: str) -> str:
-    """Return a script with other values for variables at its top."""
+    """Replace the values of variables defined at the top of a shell script."""
     for name, value in values.items():
         script = re.sub(rf"(?m)^{name}='.*'$", f"{name}='{value}'", script, count=1)
     return script
@@ -295,17 +298,17 @@ def _with_files(spec: Spec, service: Service, files: Mapping[str, str]) -> Servi
 
 
 def _in_memory() -> dict[str, Any]:
-    """Return a volume that is a tmpfs of the server's user.
+    """Return a tmpfs volume owned by the server's user.
 
-    In a service's own `tmpfs`, podman refuses `uid`, and runc before 1.1.8 forgets `mode` when the
-    container restarts, so that the server could not start again.
+    A service-level `tmpfs` does not work: podman rejects `uid`, and runc before 1.1.8 drops `mode`
+    when the container restarts, which prevents the server from starting.
     """
     options = f"uid={workload.USER},gid={workload.USER},mode=0700"
     return {"driver_opts": {"type": "tmpfs", "device": "tmpfs", "o": options}}
 
 
 def _memory_mounts(service: str, *folders: str) -> dict[str, str]:
-    """Return the names of a service's volumes in memory, each with its mount."""
+    """Map the name of each of a service's tmpfs volumes to its mount specification."""
     names = {folder: f"{service}-tmpfs{folder.replace('/', '-')}" for folder in folders}
     return {name: f"{name}:{folder}" for folder, name in names.items()}
 
@@ -343,7 +346,7 @@ def _server(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Servic
 
 
 def _exporter(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
-    """Return the exporter, whose metrics have no password and so stay on loopback."""
+    """Return the exporter service, published on loopback because it has no authentication."""
     service = _service(spec, container, "exporter")
     service["environment"]["REDIS_ADDR"] = f"redis://{spec.name}:{REDIS_PORT}"
     published = spec.monitoring.exporter.port or ""
@@ -366,7 +369,7 @@ def _address(spec: Spec) -> str:
 
 
 def _with_archive(spec: Spec, service: Service, store: str) -> Service:
-    """Return a service with the variables and files that open the archive."""
+    """Add the environment variables and files that a service needs to access the backup."""
     variables = STORE_VARIABLES.get(store.partition(":")[0], BUCKET_VARIABLES)
     return service | {
         # A variable without a value is passed on if it is set.
@@ -402,8 +405,9 @@ def _engine_name(spec: Spec) -> str:
 def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service]:
     """Return the service for `docker compose run`, and one that copies the server binary for it.
 
-    A restore loads the data into a scratch server. That takes the deployment's own release, and
-    more memory than the archiver has. Their profile keeps both out of `up`.
+    A restore loads the data into a temporary server, which needs the deployment's server version
+    and more memory than the backup process has. A profile excludes both services from `docker
+    compose up`.
     """
     engine, on_demand = _engine_name(spec), {"profiles": ["tools"], "restart": "no"}
     copy = _service(spec, server | {"env": ()}, "engine", user=0)  # a new volume belongs to root
@@ -426,13 +430,14 @@ def _tools(spec: Spec, server: Manifest, archiver: Service) -> dict[str, Service
 
 
 def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
-    """Yield the name, the path in the container and the source of each file of the archiver."""
+    """Yield the name, container path and source of each file the backup process needs."""
     owner = {"content": _required(INSTALLATION)}
     yield _config_name(spec, "installation"), f"{archive.CLUSTER}/ca.crt", owner
     if name := spec.archive.ca_secret:
         yield _config_name(spec, "store-ca"), f"{archive.STORE_CA}/ca.crt", {"file": f"{name}.crt"}
     if spec.archive.key_secret:
-        # From .env: a file of age-keygen is mounted with mode 0600, which the user cannot read.
+        # Use .env because age-keygen creates files with mode 0600, unreadable by the container
+        # user.
         yield (
             _config_name(spec, "archive-key"),
             archive.KEY_FILE,
@@ -441,9 +446,10 @@ def _archiver_files(spec: Spec) -> Iterator[tuple[str, str, dict[str, str]]]:
 
 
 def _proof(spec: Spec, container: Manifest, files: Mapping[str, str]) -> Service:
-    """Return the nightly test restore. Compose has no CronJob, so it sleeps until its time.
+    """Return the nightly restore test service.
 
-    The first one runs soon after the start.
+    Compose has no CronJob, so the service sleeps between runs. The first test runs shortly after
+    startup.
     """
     minute, hour = map(int, archive.PROOF_TIME.split()[:2])
     day = round(liveness.DAY_SECONDS)

@@ -1,4 +1,4 @@
-"""Reads what an earlier `render` wrote, as a Kustomize tree or as a chart.
+"""Read the Kustomize tree or Helm chart written by a previous `render`.
 
 A file that cannot be parsed is treated as missing here; the plan reports it as edited.
 """

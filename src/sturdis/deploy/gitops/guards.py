@@ -1,4 +1,4 @@
-"""Finds the changes of a tree or a chart after which the server would not get its data."""
+"""Detect changes to a rendered tree or chart that would cut the server off from its data."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -30,12 +30,12 @@ ARCHIVER_REMOVED = (
 
 
 class _Server(Struct, frozen=True):
-    """The parts of a StatefulSet on which its data depend."""
+    """The StatefulSet settings that affect access to its data."""
 
     place: str
     """The StatefulSet as NAMESPACE/NAME."""
     claim: str
-    """The claim of the first pod."""
+    """The name of the first pod's PVC."""
     creates_claim: bool
     image: str
     is_archived: bool
@@ -64,7 +64,7 @@ def checked(
         after = _server(objects.deployment(spec)["statefulset.yaml"]) if before else None
         if before and after:
             plan = _with_data_checked(plan, label, before, after)
-            if is_chart or old != new:  # `tree.plan` has judged the images of each overlay
+            if is_chart or old != new:  # `tree.plan` already checked the overlay images
                 plan = with_images_judged(plan, before.image, after.image, f"{label}: ")
         if before and is_chart:
             policy = earlier.of_chart(name, old, found).get("NetworkPolicy")
@@ -81,7 +81,7 @@ def with_images_judged(plan: RenderPlan, old: str, new: str, prefix: str = "") -
 
 
 def renamed(plan: RenderPlan, origin: str, others: Mapping[str, str]) -> RenderPlan:
-    """Return the plan of a new tree or chart, with a problem if its spec had another name.
+    """Add a problem to the plan if this config was previously rendered under another name.
 
     Args:
         plan: The plan.

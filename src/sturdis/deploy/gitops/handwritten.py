@@ -1,4 +1,4 @@
-"""Finds a deployment that was written by hand where the tree is rendered for the first time."""
+"""Detect handwritten manifests in the output directory on the first render."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -13,13 +13,13 @@ from sturdis.model.render.metadata import MANAGED_BY, MANAGER
 from sturdis.model.spec import Spec
 
 DEPLOYERS = ("Application", "StatefulSet", "Deployment")
-"""Kinds that show a deployment; the Application may deploy another folder."""
+"""Kinds that indicate an existing deployment. An Application may point elsewhere."""
 
 NEVER_PRUNED = ("Application", "Namespace", "Kustomization")
 
 
 def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[str]:
-    """Yield why a sync of the new tree would cut clients off, with the steps that work.
+    """Yield a problem with migration steps if syncing the new tree would disconnect clients.
 
     Args:
         spec: The deployment that the Application selects.
@@ -54,7 +54,7 @@ def problems(spec: Spec, texts: Iterable[str], commands: Commands) -> Iterator[s
 def _objects(texts: Iterable[str]) -> Iterator[tuple[str, str, dict[str, str]]]:
     """Yield the kind, name and labels of each object."""
     for text in texts:
-        with suppress(*earlier.UNREADABLE):  # as is a kustomization, or a JSON patch
+        with suppress(*earlier.UNREADABLE):  # also skips kustomizations and JSON patches
             for document in filter(None, yaml.load_all(text, Loader=tree.LOADER)):
                 meta = document["metadata"]
                 yield str(document["kind"]), str(meta["name"]), dict(meta.get("labels") or {})

@@ -1,4 +1,4 @@
-"""`render`: compare a folder with the tree of the spec, and write the differences."""
+"""`render`: compare a directory with the rendered files and write any changes."""
 
 import dataclasses
 import os
@@ -27,7 +27,7 @@ from sturdis.model.spec.load import SHORT_SPEC_FILE, SPEC_FILE, STDIN, load_spec
 def rendered_objects(
     spec_file: Path | None = None, environment: str | None = None
 ) -> tuple[Manifest, ...]:
-    """Return the objects of one deployment: those of `environment`, or of the base.
+    """Return the manifests for `environment`, or for the base deployment if it is None.
 
     Raises:
         SpecError: The spec cannot be read, or has problems.
@@ -94,7 +94,7 @@ def _plan(
 ) -> RenderPlan:
     existing, origin = _existing(folder, rendered, sums_path), _origin(file, folder)
     plan = tree.plan(str(folder), rendered, sums_path, existing, origin)
-    # A chart may succeed a Kustomize tree in the same folder.
+    # A chart may be replacing a Kustomize tree in the same directory.
     narrowed = tree.narrowed_policies(file, _read(folder, tree.policy_paths(file)))
     changed = topology.warnings(file, existing, commands) if plan.changes else ()
     too_old = guards.too_old(
@@ -128,24 +128,24 @@ def _takeover(folder: Path, file: SpecFile, commands: Commands) -> Iterable[str]
 
 
 def _origin(file: SpecFile, folder: Path) -> str:
-    """Return the path of the spec as seen from `folder`; empty: it came through a pipe."""
+    """Return the config path relative to `folder`, or an empty string for piped input."""
     source = Path(file.source)
     if file.source == STDIN or (source.exists() and not source.is_file()):
         return ""
-    if source.name == SHORT_SPEC_FILE or not source.exists():  # the latter: the default spec
+    if source.name == SHORT_SPEC_FILE or not source.exists():  # missing means the default config
         source = source.with_name(SPEC_FILE)
     try:
         path = Path(os.path.relpath(os.path.realpath(source), os.path.realpath(folder))).as_posix()
-    except ValueError:  # on another drive of Windows
+    except ValueError:  # on a different drive on Windows
         return ""
     return path if path.isprintable() else ""
 
 
 def _neighbours(folder: Path, sums_path: str) -> dict[str, str]:
-    """Return the checksum file's text of each sibling tree or chart, by its folder."""
+    """Map the directory of each sibling tree or chart to its checksum file's contents."""
     checksums = {}
     for path in sorted(folder.glob(f"{Path(sums_path).parent.parent}/*/{tree.SUMS}")):
-        with suppress(OutputError):  # another deployment's fault must not stop this one
+        with suppress(OutputError):  # ignore errors in other deployments
             for text in _read(folder, [path.relative_to(folder).as_posix()]).values():
                 checksums[path.parent.relative_to(folder).as_posix()] = text
     return checksums
@@ -158,9 +158,10 @@ def render_compose(
     environment: str | None = None,
     agree: Callable[[RenderPlan], None] | None = None,
 ) -> RenderPlan:
-    """Write compose.yaml into `folder`, and return what that changes; `agree` is as for `render`.
+    """Write compose.yaml into `folder` and return the changes. See `render` for `agree`.
 
-    `environment` is that of `spec`. The file records it, so that it is not dropped by accident.
+    `environment` is the environment that `spec` was loaded for. It is recorded in the file so that
+    a later render cannot drop it by accident.
 
     Raises:
         SpecError: `spec.invalid`: the spec has a setting that only a cluster provides.
@@ -181,7 +182,7 @@ def render_compose(
 
 
 def _existing(folder: Path, rendered: tree.Tree, sums_path: str) -> dict[str, str]:
-    """Return the text of each existing file, of those rendered now and before."""
+    """Read the existing files that belong to the current or previous render."""
     sums = _read(folder, [sums_path]).get(sums_path, "")
     formats.require_known(str(folder / sums_path), tree.format_version(sums))
     return _read(folder, tree.paths(rendered, sums_path, sums))
@@ -190,7 +191,7 @@ def _existing(folder: Path, rendered: tree.Tree, sums_path: str) -> dict[str, st
 def _carry_out(plan: RenderPlan, folder: Path, agree: Callable[[RenderPlan], None]) -> None:
     if plan.edited or plan.problems:
         agree(plan)
-    # The sums come last: after an interruption, files not yet replaced must not look edited.
+    # Write the checksum file last, so that old files do not look edited after an interruption.
     for change in sorted(plan.changes, key=lambda change: change.path == plan.sums_path):
         _write(folder, change)
 

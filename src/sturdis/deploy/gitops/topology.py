@@ -1,4 +1,4 @@
-"""Warns of the steps needed before a change of `topology`, or an unsafe restart, is pushed."""
+"""Warn about the steps required before pushing a topology change or an unsafe restart."""
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -14,7 +14,7 @@ RUNBOOK = "docs/move-or-scale.md#with-git-and-argo-cd"
 
 
 def warnings(file: SpecFile, found: Mapping[str, str], commands: Commands) -> Iterator[str]:
-    """Yield a warning for each deployment that needs `apply --prepare`, by its existing files.
+    """Yield a warning for each previously rendered deployment that needs `apply --prepare`.
 
     Args:
         file: The spec.

@@ -23,10 +23,10 @@ from sturdis.model.servers import MoveVerdict, ServerMove
 from sturdis.model.spec.file import SpecFile
 
 APPS = "apps/infrastructure"
-"""Folder of the tree."""
+"""Directory that contains the Kustomize trees."""
 
 CHARTS = "charts"
-"""Folder of Helm charts."""
+"""Directory that contains the Helm charts."""
 
 COMPOSE = "compose.yaml"
 
@@ -38,14 +38,13 @@ NOTE = "Written by sturdis render from the spec; edit the spec, not this file."
 KUSTOMIZATION = "kustomization.yaml"
 
 SUMS = "rendered.sha256"
-"""Name of the checksum file, in the format of sha256sum. It reveals edits by hand."""
+"""Name of the sha256sum-format file used to detect manual edits."""
 
 FORMAT_LINE = f"# format: {formats.FIRST}\n"
-"""First line of the checksum file, with the format version of the whole tree. To sha256sum it is a
-comment."""
+"""First line of the checksum file: a comment that holds the tree's format version."""
 
 ORIGIN = re.compile(r"(?m)^# spec: (.*)\n")
-"""Comment in the checksum file with the spec's path, which tells a rename from a second spec."""
+"""Matches the config path in a checksum file, used to detect a renamed deployment."""
 
 POLICY = "networkpolicy.yaml"
 
@@ -54,7 +53,7 @@ Tree = Mapping[str, str]
 
 
 def tree(file: SpecFile, source: Source | None) -> Tree:
-    """Return the whole tree of `file`, in the order of its paths.
+    """Render all files of the GitOps tree, sorted by path.
 
     Args:
         file: The spec.
@@ -79,12 +78,12 @@ def tree(file: SpecFile, source: Source | None) -> Tree:
 
 
 def sums_path(file: SpecFile) -> str:
-    """Return the path, in the tree, of the checksum file."""
+    """Return the path of the checksum file, relative to the tree root."""
     return f"{APPS}/{file.base.spec.name}/{SUMS}"
 
 
 def sums_text(rendered: Tree) -> str:
-    """Return the text of the checksum file; its paths are those of the tree.
+    """Return the contents of the checksum file, with paths relative to the tree root.
 
     Shared files are left out, so that no deployment removes them.
     """
@@ -99,7 +98,7 @@ def format_version(sums: str) -> int:
 
 
 def origin_of(sums: str) -> str:
-    """Return the path of the spec from the text of a checksum file; empty: it is not recorded."""
+    """Return the config path recorded in a checksum file, or an empty string."""
     match = ORIGIN.search(sums)
     return match[1] if match else ""
 
@@ -110,7 +109,7 @@ def file_digest(text: str) -> str:
 
 
 def read_sums(text: str) -> dict[str, str]:
-    """Return path to SHA-256 from a checksum file; lines of another form are skipped."""
+    """Parse a checksum file into a mapping of path to SHA-256, skipping malformed lines."""
     lines = (line.partition("  ") for line in text.splitlines())
     return {path: digest for digest, _two_blanks, path in lines if path and _stays_below(path)}
 
@@ -125,7 +124,7 @@ def _stays_below(path: str) -> bool:
 
 
 def deployed_path(file: SpecFile) -> str:
-    """Return the folder, in the tree, that the Application deploys: its overlay, or the base."""
+    """Return the overlay or base directory that the Argo CD Application deploys."""
     spec = file.base.spec
     environment = spec.gitops.environment
     known = environment in file.environments
@@ -197,7 +196,7 @@ def server_moves(
     """
     sets = [path for path in rendered if path.endswith((BASE, PATCH))]
     if all(found.get(path) == rendered[path] for path in sets):
-        return  # usually no YAML has to be read
+        return  # avoid parsing YAML in the common case
     before = images(root, found)
     if not before:
         return
@@ -208,9 +207,9 @@ def server_moves(
 
 
 def images(root: str, tree: Mapping[str, str]) -> dict[str, str]:
-    """Return the server's image of the base and of each overlay, by its folder.
+    """Map the base and each overlay directory to its server image.
 
-    A file that is no longer YAML, or not ours, has none.
+    Files that are invalid YAML or have an unexpected structure are ignored.
     """
     index, base = _server_container(tree.get(f"{root}/{BASE}", ""))
     if base is None:
@@ -224,7 +223,7 @@ def images(root: str, tree: Mapping[str, str]) -> dict[str, str]:
 
 
 def _server_container(text: str) -> tuple[int, str | None]:
-    """Return the index and image of the server's container in a StatefulSet; no image if absent."""
+    """Return the index and image of the server container, or (0, None) if not found."""
     try:
         containers = _read(text)["spec"]["template"]["spec"]["containers"]
         for index, container in enumerate(containers):
@@ -260,7 +259,7 @@ def policy_paths(file: SpecFile) -> list[str]:
 
 
 def narrowed_policies(file: SpecFile, found: Mapping[str, str]) -> tuple[str, ...]:
-    """Return warnings for NetworkPolicies that admit less than those of the Kustomize tree."""
+    """Return warnings for NetworkPolicies that are stricter than in the existing tree."""
     root = f"{APPS}/{file.base.spec.name}"
     base = found.get(f"{root}/base/{POLICY}", "")
     existing = [(file.base.spec, base)]
@@ -302,7 +301,7 @@ class RenderPlan(Struct, frozen=True):
     sums_path: str
     sums: str
     problems: tuple[str, ...] = ()
-    """Why new servers would not get, or could not read, the data of those they replace."""
+    """Reasons why the new servers could not access or read the existing data."""
     notes: tuple[str, ...] = ()
     """Notes on image upgrades that cannot be reverted, or may fail."""
     warnings: tuple[str, ...] = ()
@@ -317,7 +316,7 @@ class RenderPlan(Struct, frozen=True):
 def plan(
     folder: str, rendered: Tree, sums_path: str, found: Mapping[str, str], origin: str = ""
 ) -> RenderPlan:
-    """Return what rendering changes.
+    """Compare the rendered files with the existing ones and return the changes.
 
     Args:
         folder: The folder, for display.
@@ -340,7 +339,7 @@ def plan(
         recorded,
         FORMAT_LINE + recorded,
     }:
-        changes = []  # the comments alone do not outdate a tree
+        changes = []  # ignore changes that only affect comments
     problems, notes = _moves(sums_path, found, wanted)
     return RenderPlan(folder, tuple(changes), sums_path, text, problems, notes)
 
@@ -359,7 +358,7 @@ def _moves(
 
 
 def paths(rendered: Tree, sums_path: str, sums: str) -> set[str]:
-    """Return the paths of the files rendered now, and of those rendered before, by `sums`."""
+    """Return the paths of all rendered files, plus the previous ones listed in `sums`."""
     return {*rendered, sums_path, *read_sums(sums)}
 
 

@@ -1,4 +1,4 @@
-"""The Git work tree around a folder, which tells Argo CD where to find the rendered files."""
+"""Locate a directory in its Git work tree, so Argo CD can find the rendered files."""
 
 import os
 from pathlib import Path
@@ -9,7 +9,7 @@ from msgspec import Struct
 from sturdis.errors import SpecError
 
 SECONDS = 20.0
-"""Longest wait for Git, which reads a few files."""
+"""Timeout for Git commands, which only read a few local files."""
 
 OF_ANOTHER = ("GIT_COMMON_DIR", "GIT_DIR", "GIT_INDEX_FILE", "GIT_PREFIX", "GIT_WORK_TREE")
 """Variables to unset: inside a Git hook they point every command to the hook's work tree."""
@@ -24,10 +24,10 @@ class WorkTree(Struct, frozen=True):
     place: Path
     """An existing folder in which to run Git."""
     folder: str
-    """The folder's path in the work tree; empty: it is the top."""
+    """The path relative to the work tree root, or empty for the root itself."""
 
     def origin(self) -> str | None:
-        """Return the address of the remote `origin`, without user and password of an http address.
+        """Return the URL of the `origin` remote, with any HTTP credentials removed.
 
         Raises:
             SpecError: `spec.work_tree`: a Git command failed.
@@ -39,7 +39,9 @@ class WorkTree(Struct, frozen=True):
 
 
 def work_tree_around(folder: Path) -> WorkTree | None:
-    """Return the work tree around `folder`, which need not exist; None without Git or a tree.
+    """Return the Git work tree that contains `folder`, which need not exist yet.
+
+    Return None if there is no work tree or Git is not installed.
 
     Raises:
         SpecError: `spec.work_tree`: Git fails in the work tree.
@@ -48,8 +50,8 @@ def work_tree_around(folder: Path) -> WorkTree | None:
         folder = folder.resolve()
         existing = next(parent for parent in (folder, *folder.parents) if parent.is_dir())
         if not any((parent / ".git").exists() for parent in (existing, *existing.parents)):
-            return None  # Git would answer the same, more slowly
-    except (OSError, RuntimeError):  # a loop of links, a name too long: writing there will fail
+            return None  # skip the slower Git call
+    except (OSError, RuntimeError):  # symlink loop or name too long, so writing will fail
         return None
     prefix = _git(existing, "rev-parse", "--show-prefix")
     if prefix is None:
@@ -59,7 +61,7 @@ def work_tree_around(folder: Path) -> WorkTree | None:
 
 
 def _git(folder: Path, *arguments: str) -> str | None:
-    """Return the output of a Git command; None: there is no work tree, or no Git."""
+    """Run Git and return its output, or None if Git or the work tree is missing."""
     import subprocess
 
     environ = {key: value for key, value in os.environ.items() if key not in OF_ANOTHER}
@@ -90,7 +92,7 @@ def _git_failed(folder: Path, why: str) -> SpecError:
 
 
 def _without_login(address: str) -> str:
-    """Return an HTTP address without user and password: a token would end up in Git."""
+    """Remove the credentials from an HTTP URL, so that tokens are not committed to Git."""
     if not address.startswith(("http://", "https://")):
         return address
     parts = urlsplit(address)

@@ -1,1 +1,1 @@
-"""`grow`: give a running deployment's volume the size of its spec."""
+"""`grow`: expand a running deployment's volume to the configured size."""

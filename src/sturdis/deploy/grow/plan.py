@@ -5,8 +5,8 @@
     template requests less      re-create the StatefulSet, whose pod keeps running
     pod without StatefulSet     re-create the one that it came from
 
-Steps that are done already are skipped. The claim comes first: if the storage cannot grow, that
-must show while the StatefulSet is still unchanged.
+Completed steps are skipped. The PVC is resized first, so that a storage failure is detected before
+the StatefulSet is changed.
 """
 
 import copy
@@ -36,10 +36,10 @@ from sturdis.model.spec.file import SpecFile
 from sturdis.text import units
 
 ON_A_NODE = "FileSystemResizePending"
-"""Condition of a claim whose volume has grown, and whose file system a kubelet has yet to grow."""
+"""PVC condition set when the volume is expanded but its file system is not yet resized."""
 
 AT_THE_STORAGE = "Resizing"
-"""Condition of a claim whose volume is being grown (Kubernetes API, PersistentVolumeClaim)."""
+"""PVC condition set while the volume is being expanded."""
 
 
 def asked_bytes(claim: Manifest) -> int:
@@ -54,7 +54,7 @@ def actual_bytes(claim: Manifest) -> int:
 
 
 def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
-    """Return the conditions that hold, by their type."""
+    """Return the PVC conditions whose status is True, keyed by type."""
     conditions = (claim.get("status") or {}).get("conditions") or ()
     return {
         condition["type"]: condition
@@ -64,9 +64,10 @@ def claim_conditions(claim: Manifest) -> Mapping[str, Manifest]:
 
 
 def is_grown(claim: Manifest, pod: Manifest | None, wanted: int) -> bool:
-    """Return whether a claim has the wanted size.
+    """Return whether a PVC has reached the desired size.
 
-    Without a pod, its file system grows when the next one starts, which is enough.
+    If there is no pod, a pending file system resize counts as done, because it happens when the
+    next pod starts.
     """
     waits_for_a_pod = pod is None and ON_A_NODE in claim_conditions(claim)
     return actual_bytes(claim) >= wanted or (asked_bytes(claim) >= wanted and waits_for_a_pod)
@@ -81,11 +82,11 @@ def template_size(stateful_set: Manifest) -> int:
 
 
 PATCH = "$patch"
-"""Key that a revision adds to its template (Kubernetes, ControllerRevision)."""
+"""The key that a ControllerRevision adds to its pod template."""
 
 
 def grown_set(live: Manifest, wanted: int) -> Manifest:
-    """Return a StatefulSet with another size in its claim template, ready to be applied.
+    """Return a copy of a StatefulSet with a resized claim template, ready to apply.
 
     Args:
         live: The StatefulSet.
@@ -117,7 +118,7 @@ def restored_set(rendered: Manifest, template: Manifest | None) -> Manifest:
 
 
 def other_changes(rendered: Manifest, made: Manifest) -> tuple[str, ...]:
-    """Return what else the spec changes in the pod, which is left to `apply`.
+    """Return the pod template fields that differ from the config and require `apply`.
 
     Args:
         rendered: The StatefulSet of the spec.
@@ -152,9 +153,9 @@ class GrowPlan:
     """The plan of a volume expansion."""
 
     commands: Commands
-    """Builds the command lines that messages suggest for the deployment."""
+    """Builds the command lines suggested in messages about this deployment."""
     size: str
-    """Wanted size of the volume."""
+    """The desired volume size."""
     claim: Step | None
     """The step that resizes the PVC; None if it already requests that size."""
     waits: bool
@@ -165,15 +166,15 @@ class GrowPlan:
     """The GitOps tool or Helm release that must be given the new size; empty if none."""
     warnings: Sequence[str] = ()
     other_claims: Sequence[Step] = ()
-    """With several servers, the steps for further claims."""
+    """The steps for the remaining PVCs when there are several servers."""
     downtime: str = ""
-    """How long writes wait if a pod is restarted; empty: none is."""
+    """A description of how long writes will pause, or empty if no pod restarts."""
     helm_release: str = ""
     """The Helm release whose next upgrade must set the new size; empty if none, or under GitOps."""
 
     @property
     def claims(self) -> Sequence[Step]:
-        """The steps that grow claims."""
+        """The steps that resize PVCs."""
         return [*([self.claim] if self.claim else []), *self.other_claims]
 
     @property
@@ -183,22 +184,22 @@ class GrowPlan:
 
     @property
     def is_done(self) -> bool:
-        """Whether there is nothing to do, not even to wait."""
+        """Whether there is nothing left to change or wait for."""
         return not self.changing and not self.waits
 
     def before_the_wait(self) -> Plan:
-        """Return the steps before the volume grows."""
+        """Return the steps to run before waiting for the volume to expand."""
         return Plan(self.commands, self.claims)
 
     def after_the_wait(self) -> Plan:
-        """Return the steps after the volume has grown."""
+        """Return the steps to run once the volume has expanded."""
         return Plan(self.commands, [self.stateful_set] if self.stateful_set else [])
 
 
 def decide(
     spec: Spec, rendered: Manifest, facts: Facts, former: Manifest | Unseen | None
 ) -> GrowPlan:
-    """Return what to do, once `refuse_growth` has raised nothing.
+    """Build the expansion plan. Call `refuse_growth` first.
 
     Args:
         spec: The deployment, with the wanted size.
@@ -224,14 +225,14 @@ def decide(
 
 
 def _downtime(spec: Spec, former: Manifest | Unseen | None, step: Step | None) -> str:
-    """Describe the pause of writes. Pods restart only if the old pod template is unknown."""
+    """Describe the expected downtime. Pods only restart if the old template is unknown."""
     if step is None or step.action is not Action.CREATE or isinstance(former, dict):
         return ""
     return f"if the config file differs from the running pod, {restart_notice(spec)}"
 
 
 def with_members(spec: Spec, growth: GrowPlan, members: Sequence[Facts]) -> GrowPlan:
-    """Return the plan for the claims of several servers.
+    """Extend the plan to cover the PVC of every server.
 
     Args:
         spec: The deployment, with the wanted size.
@@ -272,17 +273,17 @@ def _helm_release(spec: Spec, facts: Facts) -> str:
 
 
 def set_of(spec: Spec, facts: Facts) -> Manifest | None:
-    """Return the deployment's StatefulSet as it is."""
+    """Return the deployment's live StatefulSet, or None if it does not exist."""
     return facts.stateful_set(spec)
 
 
 def is_orphaned(spec: Spec, facts: Facts) -> bool:
-    """Return whether the pod lost its StatefulSet: growing was interrupted between two steps."""
+    """Return whether the pod has no StatefulSet, as after an interrupted expansion."""
     return facts.pod is not None and set_of(spec, facts) is None
 
 
 def rights(spec: Spec, growth: GrowPlan) -> list[Right]:
-    """Return the rights that the user needs."""
+    """Return the permissions required to execute the plan."""
     namespace = spec.namespace
     needed = plan.rights(growth.changing)
     if growth.stateful_set is not None:
@@ -327,7 +328,7 @@ def _stateful_set_step(
 
 
 def _is_behind(spec: Spec, facts: Facts) -> bool:
-    """Return whether the StatefulSet's claim template has another size than the spec."""
+    """Return whether the claim template's size differs from the configured size."""
     live = set_of(spec, facts)
     if live is None or spec.storage.existing_claim:
         return False
@@ -371,16 +372,16 @@ def _warnings(
 
 
 FAILED = ("ControllerResizeError", "NodeResizeError")
-"""Conditions of a claim that could not be grown (Kubernetes API, PersistentVolumeClaim)."""
+"""PVC conditions that indicate a failed resize."""
 
 
 def grown(scene: DeploymentState, wanted: int) -> bool:
-    """Return whether the claim has the wanted bytes."""
+    """Return whether the PVC has reached `wanted` bytes."""
     return scene.claim is not None and is_grown(scene.claim, scene.pod, wanted)
 
 
 def growth_stage(scene: DeploymentState, wanted: int) -> str:
-    """Return what the wait is for, in a few words; `wanted` is in bytes."""
+    """Briefly describe the progress of a resize to `wanted` bytes."""
     if scene.claim is None:
         return "the PVC does not exist"
     conditions, name = claim_conditions(scene.claim), scene.claim["metadata"]["name"]
@@ -393,7 +394,7 @@ def growth_stage(scene: DeploymentState, wanted: int) -> str:
 
 
 def growth_troubles(scene: DeploymentState, commands: Commands) -> tuple[Trouble, ...]:
-    """Return what keeps the claim from growing, as Kubernetes reports it.
+    """Return the problems reported by Kubernetes that block the PVC resize.
 
     Args:
         scene: The state of the deployment.
@@ -446,7 +447,7 @@ def _troubles(state: DeploymentState, claim: Manifest, commands: Commands) -> It
 
 
 def is_taken_over(scene: DeploymentState) -> bool:
-    """Return whether the StatefulSet owns the pod; without a pod, there is nothing to own."""
+    """Return whether the StatefulSet has adopted the pod, or has no pod to adopt."""
     if scene.stateful_set is None or not is_observed(scene.stateful_set):
         return False
     if scene.pod is None:
@@ -456,14 +457,14 @@ def is_taken_over(scene: DeploymentState) -> bool:
 
 
 def refuse_growth(spec: Spec, facts: Facts) -> None:
-    """Refuse if growing would fail, shrink the volume, or be undone.
+    """Raise an error if the resize would fail, shrink the volume, or be reverted.
 
     Args:
         spec: The deployment, with the wanted size.
         facts: Its state in the cluster.
 
     Raises:
-        ClusterError: The first reason not to.
+        ClusterError: A preflight check failed.
     """
     objection = next(_objections(spec, facts), None)
     if objection is not None:

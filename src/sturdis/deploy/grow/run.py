@@ -1,4 +1,4 @@
-"""`grow`: plan, confirm, grow the claim, wait, and re-create the StatefulSet around its pod."""
+"""`grow`: expand the PVC, then recreate the StatefulSet without restarting its pod."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -30,23 +30,23 @@ GROW_SECONDS = 600.0
 """The default timeout for a volume to grow. Cloud storage can take minutes."""
 
 TAKEN_OVER_SECONDS = 60.0
-"""Longest wait until the new StatefulSet owns the pod: that takes a moment, or never happens."""
+"""How long to wait for the new StatefulSet to adopt the pod, which is normally quick."""
 
 
 class Deployment(Writer, Protocol):
     """A deployment in a cluster, real or simulated."""
 
     def version(self) -> tuple[int, int]:
-        """Return the release of the API server."""
+        """Return the major and minor version of the API server."""
 
     def look(self) -> Facts:
-        """Return the deployment as it is in the cluster."""
+        """Read the deployment's current state from the cluster."""
 
     def template_of(self, pod: Manifest) -> Manifest | Unseen | None:
         """Return the template that a pod was created from."""
 
     def missing(self, rights: Sequence[Right]) -> Sequence[Right]:
-        """Return those of the rights that the user does not have."""
+        """Return the given permissions that the user lacks."""
 
     def scenes(self, seconds: float) -> Iterator[DeploymentState]:
         """Yield the deployment's state at every change, and each second, for `seconds`."""
@@ -54,7 +54,7 @@ class Deployment(Writer, Protocol):
 
 @dataclass(frozen=True)
 class Member:
-    """One of several servers, each of which has a pod and a claim."""
+    """One server of a replicated deployment, with its own pod and PVC."""
 
     cluster: Cluster
     spec: Spec
@@ -72,7 +72,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Grown:
-    """The result of growing."""
+    """The result of a volume expansion."""
 
     growth: GrowPlan
     done: bool
@@ -80,7 +80,7 @@ class Grown:
     seconds: float
     """The time from the first change until the StatefulSet owned its pod again."""
     ran_on: bool | None
-    """Whether no pod was replaced; None if there was no pod, or nothing was done."""
+    """Whether all pods kept running, or None if there was no pod or nothing was done."""
 
 
 def grow(
@@ -92,7 +92,7 @@ def grow(
     done: Callable[[Step], None] = lambda _step: None,
     waiting: Callable[[Progress], None] = lambda _progress: None,
 ) -> Grown:
-    """Grow the volume of a deployment in a cluster to the size in its spec; its pod keeps running.
+    """Expand a deployment's volume to the configured size while its pod keeps running.
 
     Args:
         target: The cluster; None: that of the current context.
@@ -130,7 +130,7 @@ def grow_deployment(
     seconds: float = GROW_SECONDS,
     members: Sequence[Member] = (),
 ) -> Grown:
-    """Grow the volume of `live`, or those of its `members` if it has several; see `grow`."""
+    """Expand the volume of `live`, or of each of its `members`. See `grow`."""
     rights.refuse_old(live.version())
     facts = live.look()
     before = [member.look(facts) for member in members]

@@ -1,4 +1,4 @@
-"""The archiver of `up --archive`, its maintenance and its metrics."""
+"""Run the backup process for `up --archive`, including maintenance and metrics."""
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
@@ -51,17 +51,17 @@ def archiving(
     find_server: Callable[[], Address] | None = None,
     recorded_as: str = "",
 ) -> Iterator[Callable[[], list[Sample]]]:
-    """Archive a server during the block, and yield a function that returns the archive's metrics.
+    """Back up a server in the background, and yield a function that returns backup metrics.
 
     Args:
-        request: Gives the retention, the bound on loss, and whether to prove.
-        folder: The data folder, for which the archive is remembered.
-        store: The destination.
-        address: The server.
+        request: Provides the retention, the data loss limit and the restore test setting.
+        folder: The data directory to associate with the backup.
+        store: The backup location.
+        address: The server to back up.
         notify: Called with each notice, from other threads.
-        program: The server's program, for scratch servers.
-        find_server: As for `Archiver`.
-        recorded_as: As for `Archiver`.
+        program: The binary to use for temporary servers.
+        find_server: See `Archiver`.
+        recorded_as: See `Archiver`.
     """
 
     @with_limits

@@ -1,4 +1,4 @@
-"""Starts, inspects and stops an `up` that runs in the background."""
+"""Start, inspect and stop local servers that run in the background."""
 
 import os
 import signal
@@ -33,14 +33,14 @@ AFTER_SERVER = 5.0
 
 
 class NotStarted(Struct, frozen=True):
-    """An `up` that ended before its server was ready."""
+    """The result of a background process that exited before its server was ready."""
 
     status: int
     printed: str
 
 
 def log_file() -> Path:
-    """Return the file that a background server logs to, unless another one is using it.
+    """Return the default log file for a background server.
 
     Raises:
         OSError: There is no folder for it.
@@ -70,7 +70,7 @@ def _open_own_log() -> BinaryIO:
 
 
 def start(words: Sequence[str]) -> UpServer | NotStarted:
-    """Start a detached `up`, and wait until its server is ready.
+    """Run `sturdis up` as a detached process and wait until the server is ready.
 
     Args:
         words: What follows `sturdis up` on its command line.
@@ -97,7 +97,7 @@ def start(words: Sequence[str]) -> UpServer | NotStarted:
             stdout=log,
             stderr=log,
             start_new_session=True,
-            env={**os.environ, COMMAND: sturdis()},  # its errors are shown to this user
+            env={**os.environ, COMMAND: sturdis()},  # so error hints use the caller's command name
         )
         started = None
         try:
@@ -123,7 +123,7 @@ def _when_ready(
 
 
 def stop(address: str | None = None) -> UpServer | None:
-    """Stop a running `up` and wait for its server to exit. Return None if none is running.
+    """Stop a local server and wait for it to exit. Return None if none is running.
 
     Args:
         address: The address of its server; None if only one is running.
@@ -144,7 +144,7 @@ def stop(address: str | None = None) -> UpServer | None:
 
 
 def _process_at(address: str | None, processes: Sequence[UpProcess]) -> UpProcess:
-    """Return the `up` whose master, sentinel or first master is at `address`.
+    """Return the process whose current master, initial master or sentinel is at `address`.
 
     Environment variables are ignored.
     """
@@ -177,7 +177,7 @@ def _is_gone(process: UpProcess) -> bool:
 
 
 class Status(Struct, frozen=True):
-    """The status of the server of one `up`."""
+    """The status of a local server."""
 
     at: UpServer
     trouble: str = ""
@@ -187,11 +187,11 @@ class Status(Struct, frozen=True):
     memory: int = 0
     """Bytes in use."""
     limit: int = 0
-    """Its maxmemory in bytes."""
+    """The server's maxmemory in bytes."""
 
 
 def look() -> list[Status]:
-    """Return the status of every running `up`, ordered by port."""
+    """Return the status of every running local server, ordered by port."""
     return [_status(process.up.at) for process in running.processes()]
 
 

@@ -1,4 +1,4 @@
-"""The command that `up` runs beside its servers."""
+"""Run a user-supplied command alongside the local server."""
 
 import os
 import signal
@@ -14,8 +14,8 @@ class CommandBeside:
     """The user's command, which shares this program's terminal and process group.
 
     Args:
-        words: The command; empty: there is none.
-        environ: Its variables, beside this program's own.
+        words: The command and its arguments, or empty for no command.
+        environ: Additional environment variables.
     """
 
     def __init__(self, words: Sequence[str], environ: Mapping[str, str]) -> None:
@@ -42,7 +42,7 @@ class CommandBeside:
         threading.Thread(target=lambda: ended(command.wait()), daemon=True).start()
 
     def signal(self, number: int) -> None:
-        """Pass a signal on, unless the terminal has already sent it there."""
+        """Forward a signal to the command, unless the terminal already delivered it."""
         if self._running is None or (number == signal.SIGINT and signals.in_foreground()):
             return
         self._running.send_signal(number)

@@ -39,6 +39,6 @@ def setting(folder: DataFolder) -> str:
 def _needed(path: Path) -> int:
     """Return how many databases the commands in a file select."""
     if path.is_symlink() or not path.is_file() or not path.stat().st_size:
-        return 0  # links and pipes are refused later, by name
+        return 0  # symlinks and pipes are rejected later
     with path.open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
         return max((int(match[1]) + 1 for match in _SELECT.finditer(data)), default=0)

@@ -1,4 +1,4 @@
-"""Prepares the deployment on this machine: folder, server, ports, configuration."""
+"""Prepare a local deployment's data directory, server binary, ports and configuration."""
 
 import os
 import shutil
@@ -36,35 +36,35 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class UpRequest:
-    """The options of `up`."""
+    """Options for `sturdis up`."""
 
     spec: Spec
     data: str | None = None
-    """Folder of the data; None: below the user's data folder, by the spec's name."""
+    """The data directory, or None for a default under the user's data directory."""
     ephemeral: bool = False
-    """Use a new folder, and free ports where none are named; remove the folder at the end."""
+    """Whether to use a temporary data directory, and free ports unless ports are specified."""
     server: str | None = None
-    """A path, a name on PATH, or `embedded`; None chooses."""
+    """The server binary: a path, a name on PATH, `embedded`, or None to auto-detect."""
     port: int | None = None
-    """None: 6379, or a free one when ephemeral. 0: a free one."""
+    """The Redis port, or 0 for any free port. Defaults to 6379 unless ephemeral."""
     metrics_port: int | None = None
-    """None: as the spec says, or a free one when ephemeral. 0: a free one."""
+    """The metrics port, or 0 for any free port. Defaults to the config unless ephemeral."""
     bind: str | None = None
-    """An address of this machine to listen on beside loopback; None: loopback alone."""
+    """An additional address to listen on, or None for loopback only."""
     password: str | None = field(default=None, repr=False)
-    """The password that clients need; None for none. Required to listen beyond loopback."""
+    """The client password, if any. Required when binding to a non-loopback address."""
     adopt: bool = False
-    """Whether to take over a server that a killed `up` left running on the data folder."""
+    """Whether to adopt an orphaned server that is still running on the data directory."""
     command: tuple[str, ...] = ()
-    """A command to run beside the server, which ends with it."""
+    """A command to run alongside the server. The server stops when it exits."""
     drills: bool = False
     """Whether `sturdis drill` may inject faults into the server, which can lose data."""
     archive: str | None = None
-    """Address of the store that gets every write; None: there is no archive."""
+    """The backup location, or None to disable backups."""
     promote: str | None = None
-    """With sentinels: the server that becomes master, such as `server-2`; None: it is elected."""
+    """The Sentinel member to promote, such as `server-2`, or None to elect a master."""
     keep: float | None = None
-    """The retention of the archive in seconds; None: nothing is pruned."""
+    """Backup retention in seconds, or None to keep everything."""
 
 
 def refuse_open(request: UpRequest) -> None:
@@ -85,11 +85,11 @@ def refuse_open(request: UpRequest) -> None:
 
 
 def refuse_for_several(request: UpRequest, *, board: bool = False) -> None:
-    """Refuse options of a single server for a spec with topology: sentinel.
+    """Reject options that are not supported by the configured topology.
 
     Args:
-        request: What `up` is asked for.
-        board: Whether it is to serve the page of the queues.
+        request: The options of `sturdis up`.
+        board: Whether the queue dashboard was requested.
 
     Raises:
         UsageError: `usage`.
@@ -128,8 +128,8 @@ def adopted_offer(folder: DataFolder) -> Offer:
     """Return the binary of the running server to adopt, from the folder's record.
 
     Raises:
-        DataError: `data.locked`: which one it is, is not known.
-        ServerError: `server.missing`: its program could not be started again.
+        DataError: `data.locked` if the running binary is unknown.
+        ServerError: `server.missing` if the binary is not available for a restart.
     """
     record = folder.record()
     if record is None:
@@ -144,7 +144,7 @@ def adopted_address(folder: DataFolder, request: UpRequest) -> ports.ProbeAddres
     """Return the address of the server to adopt, after checking that it runs on this folder.
 
     Raises:
-        DataError: `data.locked`: it does not answer, or is another.
+        DataError: `data.locked` if the server is unresponsive or is a different server.
         AccessError: `access.denied`.
     """
     holder = address.parse(folder.holder_address)
@@ -187,7 +187,7 @@ def _denied(folder: DataFolder, reply: str) -> AccessError:
 
 @dataclass(frozen=True)
 class Deployment:
-    """Everything that a start needs; `announce` publishes the server when it answers."""
+    """A local deployment that is ready to start. Call `announce` once the server responds."""
 
     host: LocalHost
     planned: UpServer
@@ -198,12 +198,12 @@ class Deployment:
     archived: "tuple[Store, Address] | None" = None
     """The archive's store, and the address at which the archiver reaches the server."""
     more_metrics: "list[Callable[[], list[Sample]]]" = field(default_factory=list)
-    """Sources of metrics beside the server's, which the endpoint reads at each scrape."""
+    """Additional metrics sources, which the endpoint reads on each scrape."""
 
     def announce(self, notify: Callable[[Notice], None]) -> UpServer:
         """Record the server in its data folder, publish it, and return how to reach it.
 
-        From now on its writes are archived, if that was asked for.
+        This also starts the backup process, if a backup was requested.
         """
         remember(self.folder, self.offer)
         archive = "" if self.archived is None else self._start_archiver(*self.archived, notify)
@@ -263,7 +263,7 @@ class Deployment:
 
 @contextmanager
 def prepare(request: UpRequest) -> Iterator[Deployment]:
-    """Prepare what `request` asks for, and release it when the context ends.
+    """Acquire the resources for a local deployment, and release them on exit.
 
     Raises:
         DataError: The folder cannot be used, or not with this server.
@@ -290,9 +290,10 @@ def prepare(request: UpRequest) -> Iterator[Deployment]:
 
 
 def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
-    """Return the store of the archive.
+    """Open the backup location, or return None if no backup was requested.
 
-    A server that has its data starts whatever the store says; the archiver tries again.
+    A server with existing data starts even if the location is unavailable, since the backup process
+    retries.
 
     Raises:
         UsageError: `usage.store`.
@@ -304,7 +305,7 @@ def _archive(request: UpRequest, folder: DataFolder) -> "Store | None":
     from sturdis.data.archive.stores.opening import open_store
 
     store = open_store(request.archive)
-    archives.recall(folder.path)  # refuses a newer record before the server starts
+    archives.recall(folder.path)  # fail early if a newer version wrote the record
     if folder.fresh:
         segments.begin_archive(store)
     return store
@@ -332,7 +333,7 @@ def _place(request: UpRequest, folder: DataFolder) -> ports.ProbeAddress:
 
 
 def require_command(request: UpRequest) -> None:
-    """Refuse a command that does not exist.
+    """Raise an error if the user's command cannot be found.
 
     Raises:
         CommandError: `command.not_found`.
@@ -362,7 +363,7 @@ def _open_folder(request: UpRequest) -> DataFolder:
 
 
 def folder_of(request: UpRequest) -> Path:
-    """Return the folder of the data, unless it is a temporary one.
+    """Return the data directory of a non-ephemeral deployment.
 
     Raises:
         DataError: `data.not_writable`: none is named, and this user has no home.
@@ -395,14 +396,14 @@ def folder_of(request: UpRequest) -> Path:
 
 
 def choose_server(request: UpRequest, folder: DataFolder) -> Offer:
-    """Return the server to run on a folder.
+    """Select the server binary to use for a data directory.
 
     Raises:
         DataError: `data.unknown_server` or `data.newer_server`.
         ServerError: There is none, or not the one that wrote the data.
         FormatError: `format.newer`.
     """
-    programs.recall(folder.path)  # refuses a newer record before anything is written
+    programs.recall(folder.path)  # fail early if a newer version wrote the record
     if folder.left_behind is not None:
         return adopted_offer(folder)
     data_folder.require_named_server(folder, request.server)

@@ -1,4 +1,4 @@
-"""The processes of `up` on this machine: a server, and perhaps a command beside it."""
+"""Manage the local server process and the optional user command."""
 
 import contextlib
 import math
@@ -48,14 +48,14 @@ from sturdis.model.servers import Server
 from sturdis.text.invocation import sturdis
 
 LOG_LINES = 3
-"""How many of the last lines of a server's log are shown."""
+"""Number of lines to show from the end of the server log."""
 
 LOG_BYTES = 8192
-"""Bytes read from the end of the log to find those lines."""
+"""Number of bytes to read from the end of the server log."""
 
 
 class LocalHost:
-    """Runs one server on a data folder, and at most one command beside it.
+    """Runs one server on a data directory, along with an optional user command.
 
     The server has a session of its own, so that Ctrl-C reaches only this program, which then stops
     the server cleanly. The command shares this program's terminal and process group.
@@ -92,10 +92,10 @@ class LocalHost:
         self._arguments = arguments
         self._before_start = before_start or self._make_safe
         self.events: SimpleQueue[Event] = SimpleQueue()
-        """Events of the server and the command, and requests to stop."""
+        """Queue of server events, command events and stop requests."""
         self._process: ServerProcess | None = None
         self._ended_at = 0.0
-        """When the server last ended by itself, by the monotonic clock."""
+        """Monotonic time of the server's last unexpected exit."""
         self.note = ""
         """A note about the data, shown when the server is ready; empty for none."""
         self._stop_probing = threading.Event()
@@ -106,7 +106,7 @@ class LocalHost:
         return str(self._folder.path)
 
     def start_server(self, life: int) -> GuardResult | None:
-        """Start the server; return what the guard repaired in its data first, if anything.
+        """Start the server and return any repairs made by the startup AOF check.
 
         Its replies to PING and its exit are put into `events`.
 
@@ -176,15 +176,15 @@ class LocalHost:
             self._process.send_signal(number)
 
     def cpu_ticks(self) -> int | None:
-        """Return the processor time that the server has used; None: not known."""
+        """Return the CPU time used by the server, or None if unknown."""
         return None if self._process is None else local_process.cpu_ticks(self._process.pid)
 
     def signals(self) -> AbstractContextManager[None]:
-        """Turn SIGINT, SIGTERM and SIGHUP into requests to stop while the context lasts."""
+        """Return a context manager that turns SIGINT, SIGTERM and SIGHUP into stop requests."""
         return emitted(self.events.put)
 
     def completed(self, notice: Notice) -> Notice:
-        """Add the end of the server's log, or the time that it was down, to a notice."""
+        """Add the server's log tail or downtime to a notice."""
         match notice:
             case Ended():
                 self._ended_at = time.monotonic()
@@ -229,10 +229,10 @@ EmitProbe = Callable[[Replied | Unanswered | Loaded], None]
 def watch(
     place: ProbeAddress, life: int, every: float, emit: EmitProbe, stop: threading.Event
 ) -> None:
-    """Probe the server with PING until `stop` is set. `life` counts its starts.
+    """Probe the server with PING until `stop` is set. `life` is the server's start count.
 
-    Until it is ready, probes are frequent; then they begin every `every` seconds, which is also the
-    longest wait for a reply.
+    Probes are frequent until the server is ready. After that, `every` is both the probe interval
+    and the reply timeout, in seconds.
     """
     pause = INTERVAL
     while not (ready := _probe_start(place, life, emit)) and not stop.wait(pause):

@@ -1,4 +1,4 @@
-"""`up`: run a server, and carry out what `deploy/up/supervisor` decides."""
+"""`up`: run a local server, executing the actions chosen by the supervisor."""
 
 import re
 from collections.abc import Callable, Iterable
@@ -30,7 +30,7 @@ IN_USE = "Address already in use"
 __all__ = ["UpRequest", "up"]
 
 FREE_PORT_ATTEMPTS = 3
-"""How many starts are tried when another program takes a port that was free."""
+"""Number of start attempts when another process takes the selected free port."""
 
 
 def up(request: UpRequest, notify: Callable[[Notice | ArchiveNotice], None]) -> int:

@@ -32,7 +32,7 @@ SETTINGS = (
 def compare(folder: DataFolder, server: Server) -> str:
     """Return a note about data newer than the (already checked) AOF; empty if there is none.
 
-    Both are loaded, one after the other, by servers that only read them.
+    The AOF and the snapshot are loaded in turn by temporary servers, which do not modify them.
 
     Raises:
         DataError: `data.newer_snapshot`: a snapshot is newer, and holds something else.

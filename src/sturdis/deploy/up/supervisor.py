@@ -18,7 +18,7 @@ class Ready(Struct, frozen=True):
 
 
 class Loading(Struct, frozen=True):
-    """The server loads its data: bytes so far, and in total."""
+    """Progress of the server loading its data, in bytes."""
 
     loaded: int
     total: int
@@ -31,7 +31,7 @@ class Answers(Struct, frozen=True):
 
 
 class Silent(Struct, frozen=True):
-    """The server has not answered for `seconds`, and is restarted."""
+    """The server has not responded for `seconds` and is being restarted."""
 
     seconds: float
 
@@ -43,7 +43,7 @@ class Overdue(Struct, frozen=True):
 
 
 class Ended(Struct, frozen=True):
-    """The server ended by itself, and is restarted."""
+    """The server exited unexpectedly and will be restarted."""
 
     status: int
     """The exit status; negative for a signal."""
@@ -63,7 +63,7 @@ class Promoted(Struct, frozen=True):
 
     url: str
     seconds: float
-    """Time since the last master ended; 0: it did not end by itself."""
+    """Seconds since the previous master went down, or 0 if it did not fail."""
 
 
 class Elected(Struct, frozen=True):
@@ -81,11 +81,11 @@ class Kept(Struct, frozen=True):
     path: str
     holds: str
     removed: tuple[str, ...] = ()
-    """Older copies that were removed to stay within the bounds."""
+    """Older backups that were deleted to stay within the retention limits."""
 
 
 class Failed(Struct, frozen=True):
-    """One of several servers, or a sentinel, cannot run; the others go on."""
+    """A server or sentinel failed to start, and the other members keep running."""
 
     code: str
     what: str
@@ -93,10 +93,10 @@ class Failed(Struct, frozen=True):
 
 
 class TooBusy(Struct, frozen=True):
-    """The master was busy for longer than the spec allows a script to run, and is killed."""
+    """The master was killed for being busy longer than the configured script time limit."""
 
     seconds: int
-    """The spec's limit."""
+    """The configured time limit."""
 
 
 OfServerNotice = (
@@ -125,7 +125,7 @@ Notice = OfServerNotice | Promoted | Elected | OfMember
 
 
 class Replied(Struct, frozen=True):
-    """PING was answered; `text` is the reply as the server wrote it, without the line's end."""
+    """The server replied to PING. `text` is the raw reply without the line terminator."""
 
     life: int
     text: str
@@ -153,13 +153,13 @@ class ServerExited(Struct, frozen=True):
 
 
 class StartOverdue(Struct, frozen=True):
-    """The time limit of a start is over."""
+    """The startup timeout has expired."""
 
     life: int
 
 
 class StopOverdue(Struct, frozen=True):
-    """The time limit of a stop is over."""
+    """The shutdown timeout has expired."""
 
     life: int
 
@@ -171,7 +171,7 @@ class Steady(Struct, frozen=True):
 
 
 class RestartDue(Struct, frozen=True):
-    """The restart delay after `life` is over."""
+    """The restart delay has elapsed."""
 
     life: int
 
@@ -197,7 +197,7 @@ Event = OfServer | CommandExited | StopRequested
 
 
 class StartServer(Struct, frozen=True):
-    """Start the server, for the `life`th time, and probe it."""
+    """Start the server and begin probing it. `life` is the start count."""
 
     life: int
 
@@ -215,7 +215,7 @@ class Announce(Struct, frozen=True):
 
 
 class Notify(Struct, frozen=True):
-    """Report what happened."""
+    """Send a notice to the user."""
 
     notice: Notice
 
@@ -257,7 +257,7 @@ class RunPhase(Enum):
     REPLACING = auto()
     """The server is being stopped, to be restarted."""
     WAITING = auto()
-    """There is no server until the restart delay is over."""
+    """The server is down, waiting for the restart delay to elapse."""
     STOPPING = auto()
     ENDED = auto()
 
@@ -277,13 +277,13 @@ class RunState(Struct, frozen=True):
     limits: Limits
     phase: RunPhase = RunPhase.STARTING
     life: int = 1
-    """How often the server was started."""
+    """The number of times the server has been started."""
     served: bool = False
     """Whether the server has been ready at least once."""
     reply: str = "+PONG"
     """The last reply to PING that was reported."""
     silent: int = 0
-    """Probes in a row without a reply."""
+    """The number of consecutive failed probes."""
     wait: float | None = None
     """Restart delay before the last start, in seconds; None once the server is stable."""
     command_wanted: bool = False
@@ -389,7 +389,7 @@ def _restart(state: RunState, reason: Notify) -> Step:
 
 
 def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
-    """End the run: at once if there is no server, else when the server has exited."""
+    """End the run once the server has exited, or immediately if it is not running."""
     ending = replace(state, phase=RunPhase.STOPPING, reason=reason, status=status)
     match state.phase:
         case RunPhase.WAITING:
@@ -401,7 +401,7 @@ def _stop(state: RunState, reason: EndReason, status: int = 0) -> Step:
 
 
 def _stop_requested(state: RunState, signal: int) -> Step:
-    """Pass the signal to the command, else stop the server, and kill it at the second signal.
+    """Forward the signal to the command, or else stop the server. A second signal kills it.
 
     A command that never ran counts as ended by the signal.
     """
@@ -437,5 +437,5 @@ def _server_exited(state: RunState, status: int) -> Step:
 
 
 def exit_text(status: int) -> str:
-    """Return how a process exited, to follow its name; `status` is negative for a signal."""
+    """Describe how a process exited. A negative `status` is a signal number."""
     return f"was killed by signal {-status}" if status < 0 else f"exited with code {status}"

@@ -1,4 +1,4 @@
-"""The deployment that a drill breaks in a cluster, and the label that allows it."""
+"""The Kubernetes deployment under test, and the label that opts it in to drills."""
 
 import subprocess
 import time
@@ -39,11 +39,11 @@ class BrokenDeployment:
     hooks: cluster_hooks.Hooks
     journal: Journal
     now: Callable[[], int]
-    """The clock of the ledger, in milliseconds since 1970."""
+    """Returns the current time for the event log, in Unix milliseconds."""
     pods: LoadPods
     """The pods that run the drill's BullMQ producers and workers."""
     prefix: str
-    """BullMQ's prefix of the drill's queues."""
+    """The BullMQ key prefix of the drill's queues."""
     declare_off: Callable[[str], None]
     """Runs `doctor`'s recovery for a dead node; returns once the pod serves on another node."""
 
@@ -153,7 +153,7 @@ ALLOWED = "allowed"
 
 
 def refuse_unmarked(cluster: Cluster, ref: Ref) -> None:
-    """Check that somebody has marked a namespace, or a node, for drills.
+    """Check that a namespace or node is labeled to allow drills.
 
     Raises:
         DrillError: `drill.not_marked`, also if the label may not be read.

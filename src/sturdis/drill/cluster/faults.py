@@ -33,7 +33,7 @@ SIGKILLED = 128 + 9
 
 
 class ClusterFault:
-    """A fault of a deployment in a cluster, for all rounds of a drill.
+    """Base class for Kubernetes faults. One instance is used for all rounds of a drill.
 
     Args:
         options: The fault's options from the drill's file. Subclasses narrow the type.
@@ -72,7 +72,7 @@ class ClusterFault:
 
 
 class PodDeleted(ClusterFault):
-    """The server's pod is deleted; the server shuts down, and its StatefulSet makes another."""
+    """Deletes the server's pod, so that it shuts down and the StatefulSet replaces it."""
 
     options: fault_options.PodDelete
     _uid = ""
@@ -81,7 +81,7 @@ class PodDeleted(ClusterFault):
 
     @staticmethod
     def rights(namespace: str) -> Iterator[Right]:
-        """Return the right to delete pods."""
+        """Yield the RBAC permission to delete pods."""
         yield Right("delete", POD, namespace)
 
     def inject(self, number: int) -> Sequence[Event]:
@@ -109,7 +109,7 @@ class PodDeleted(ClusterFault):
 
 
 class ContainerKilled(ClusterFault):
-    """Process 1 of the server's container is killed with SIGKILL, from its node."""
+    """Sends SIGKILL to PID 1 of the server's container from the node."""
 
     options: fault_options.Kill
     hook = "kill"
@@ -156,7 +156,7 @@ class ContainerKilled(ClusterFault):
 
 
 class NodeCrashed(ClusterFault):
-    """The node loses power, the drill declares it out of service, and it is powered on again."""
+    """Powers off the node, marks it out of service, and then powers it back on."""
 
     options: fault_options.NodeCrash
     hook = "node_crash"
@@ -215,16 +215,17 @@ class NodeCrashed(ClusterFault):
         return ()
 
     def figures(self) -> Figures:
-        """Return how often the pod moved, and the longest time that took, in seconds.
+        """Return the number of times the pod was rescheduled and the longest time in seconds.
 
-        `returned` counts the nodes that came back and left the pod where it was.
+        `returned` counts the rounds in which the pod stayed on its new node after the old node came
+        back.
         """
         counts = {name: self.counts[name] for name in ("moved", "returned")}
         return {**counts, "longest_move": self._longest}
 
 
 class MemoryFilled(ClusterFault):
-    """`maxmemory` is lowered to current usage, until BullMQ's `clean` has freed memory."""
+    """Lowers `maxmemory` to the current usage until BullMQ's `clean` frees memory."""
 
     options: fault_options.MemoryFull
     _memory: FullMemory
@@ -250,7 +251,7 @@ class MemoryFilled(ClusterFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Let BullMQ remove completed jobs until writes go on, and restore the limit."""
+        """Remove completed jobs with BullMQ until writes succeed, then restore the limit."""
         del number
         if self._step is not None:
             self._memory.free([(self.on.prefix, queue) for queue in QUEUES])
@@ -273,14 +274,14 @@ class MemoryFilled(ClusterFault):
 
 
 class PodPartitioned(ClusterFault):
-    """All packets between the server's pod and others are dropped, by its node."""
+    """Drops all traffic to and from the server's pod at the node level."""
 
     options: fault_options.Partition
     hook = "partition"
     _step: int | None = None
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Drop packets for as long as the options say.
+        """Drop packets for the configured duration.
 
         Raises:
             DrillError: `drill.hook_failed`; or `drill.load_failed`: no pod could try to connect.
@@ -298,7 +299,7 @@ class PodPartitioned(ClusterFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Let packets pass, and return when the pod is ready."""
+        """End the partition and wait until the pod is ready."""
         del number
         if self._step is not None:
             self.on.journal.undo(self._step)
@@ -318,4 +319,4 @@ FAULTS: Mapping[type[Options], type[ClusterFault]] = {
     fault_options.MemoryFull: MemoryFilled,
     fault_options.Partition: PodPartitioned,
 }
-"""Options class to its injector. Other faults cannot run in a cluster."""
+"""Maps each options class to its fault class. Only these faults can run in a cluster."""

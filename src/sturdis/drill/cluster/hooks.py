@@ -33,9 +33,9 @@ class Images(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Container images for the load pods."""
 
     python: str = ""
-    """Contains python3 with bullmq and msgspec; empty: `tools.image` of the spec."""
+    """An image with python3, bullmq and msgspec. Defaults to `tools.image`."""
     node: str = ""
-    """Contains node, and bullmq in /app/node_modules; empty: only Python makes load."""
+    """An image with node and bullmq in /app/node_modules. If empty, only Python is used."""
 
 
 class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="kebab"):
@@ -55,7 +55,7 @@ class Hooks(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="keb
 
 
 PAIRS = (("node-crash", "node-return"), ("partition", "partition-end"))
-"""Each hook with the hook that undoes it. Neither is accepted without the other."""
+"""Pairs of a hook and its undo hook, which must be configured together."""
 
 NONE = Hooks()
 
@@ -81,7 +81,7 @@ class NodeServer:
 
 
 def about(command: Command, server: NodeServer) -> Command:
-    """Return the command with the server's values in place of the braces."""
+    """Replace the placeholders in a command with the server's values."""
     values = server.words
     return tuple(BRACED.sub(lambda match: values[match[1]], word) for word in command)
 
@@ -89,13 +89,13 @@ def about(command: Command, server: NodeServer) -> Command:
 def names_server(command: Command) -> bool:
     """Return whether a command targets the server's pod or container, not its whole node.
 
-    One that names neither pod nor container does the same to everything that runs there.
+    A command without a pod or container placeholder affects everything on the node.
     """
     return any(place in OF_SERVER for word in command for place in BRACED.findall(word))
 
 
 def abilities(hooks: Hooks) -> Abilities:
-    """Map each action that drills need to why `hooks` cannot perform it; "" if it is possible."""
+    """Map each drill action to the reason it is unavailable, or to an empty string."""
 
     def why(command: Command, key: str) -> str:
         return "" if command else f"requires a `{key}` command in the --hooks file"
@@ -111,7 +111,7 @@ def abilities(hooks: Hooks) -> Abilities:
 
 
 def parse_hooks(text: str, path: str) -> Hooks:
-    """Return the hooks in `text`, the content of the file `path`.
+    """Parse and validate `text`, the contents of the hooks file at `path`.
 
     Raises:
         DrillError: `drill.invalid`, with what is wrong.
@@ -147,7 +147,7 @@ def _problems(hooks: Hooks) -> Iterator[str]:
 
 
 def _unquoted_words(text: Text) -> str:
-    """Return a line for each word of a command that YAML does not read as text, such as -9."""
+    """Describe each command argument that YAML does not parse as a string, such as -9."""
     commands = text.plain.items() if isinstance(text.plain, dict) else ()
     what = (
         "argument {} of `{}` must be quoted, because YAML does not read values such as -9, off "
@@ -180,7 +180,7 @@ def _invalid(path: str, why: str) -> DrillError:
 def read(path: Path | None) -> Hooks:
     """Read the hooks from a file; without a path, return no hooks.
 
-    The path of a program is relative to the folder of the file.
+    Relative executable paths are resolved against the file's directory.
 
     Raises:
         DrillError: `drill.unreadable` or `drill.invalid`.

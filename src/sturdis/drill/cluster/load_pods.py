@@ -30,16 +30,16 @@ from sturdis.model.render import metadata
 from sturdis.model.spec import Spec
 
 PACKAGE = Path(__file__).parent.parent.parent
-"""The folder of Sturdis' own sources."""
+"""The root directory of the `sturdis` package."""
 
 PROGRAMS_FOLDER = "/programs"
 """Mount path of the ConfigMap with the load programs."""
 
 LIBRARY = "library.zip"
-"""ConfigMap key of the zip file from which the Python load imports its modules."""
+"""ConfigMap key of the zip file with the Python load generator's modules."""
 
 SCRIPT = "load.mjs"
-"""ConfigMap key and file name of the Node load."""
+"""ConfigMap key and file name of the Node.js load generator."""
 
 LIBRARY_FILES = (
     "__init__.py",
@@ -67,7 +67,7 @@ LIBRARY_FILES = (
     "text/invocation.py",
     "text/redaction.py",
 )
-"""The modules that the Python load imports; its pod has BullMQ, and little else."""
+"""Modules imported by the Python load generator, whose image may not include Sturdis."""
 
 COMMANDS: Mapping[str, Sequence[str]] = {
     "python": (
@@ -132,16 +132,16 @@ def programs_config_map(name: str, namespace: str, labels: Mapping[str, str]) ->
 
 
 READY_SECONDS = 180.0
-"""Longest wait for the pods, whose images may have to be pulled."""
+"""How long to wait for the pods to become ready, including image pulls."""
 
 LIFE_SECONDS = 4 * 3600
 """Deadline after which Kubernetes stops a load pod, even if the drill never cleans up."""
 
 MEMORY = "512Mi"
-"""Limit of each pod; a load needs about 100 MB."""
+"""Memory limit per pod. A load generator needs about 100 MB."""
 
 ANSWER_SECONDS = 30.0
-"""Longest wait for a program that only prints something."""
+"""Timeout for short commands run in a pod."""
 
 LOGS = "/ledger"
 """Mount path of the emptyDir to which a load pod writes its ledger logs."""
@@ -208,16 +208,16 @@ class LoadPods(AbstractContextManager["LoadPods"]):
         return tuple(self._images)
 
     def pod(self, writer: str) -> Ref:
-        """Return the name of a language's pod."""
+        """Return a reference to the pod for the given language."""
         return Ref(POD, f"{self._name}-{writer}", self._spec.namespace)
 
     def command(self, writer: str) -> Sequence[str]:
-        """Return a local command that runs a language's load in its pod, through `exec`."""
+        """Return a local command that runs the load generator in its pod via `exec`."""
         words = COMMANDS[writer]
         return pod_load.exec_command(self._cluster.name, self.pod(writer), CONTAINER, words)
 
     def run(self, writer: str, command: Sequence[str]) -> bytes:
-        """Run a program in the pod of a language, and return its output.
+        """Run a command in the given language's pod and return its output.
 
         Raises:
             ClusterError: It cannot be run.
@@ -338,7 +338,7 @@ REST_SECONDS = 60.0
 
 
 class FollowedLog(AbstractContextManager["FollowedLog"]):
-    """Tails the file `there` in a container into the local file `here`, until the block ends.
+    """A context manager that tails a file in a container into a local file.
 
     After a broken connection it reconnects and resumes at the same offset.
     """
@@ -356,7 +356,7 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
         self._following.start()
 
     def finish(self) -> None:
-        """Stop following, and fetch the rest; call this when nothing more is written.
+        """Stop tailing and fetch the rest of the log. Call this after the writer has finished.
 
         Raises:
             ClusterError: It cannot be fetched.
@@ -396,7 +396,7 @@ class FollowedLog(AbstractContextManager["FollowedLog"]):
 
 
 class PodLoad(AbstractContextManager["PodLoad"]):
-    """A load that runs in a pod. Its log is copied continuously into the plan's local folder.
+    """A load generator running in a pod, with its log streamed to a local directory.
 
     Raises:
         DrillError: `drill.load_failed`: it did not become ready.
@@ -420,11 +420,11 @@ class PodLoad(AbstractContextManager["PodLoad"]):
             self._parts = parts.pop_all()
 
     def stop_adding(self) -> None:
-        """Stop the load's producers. Its workers go on."""
+        """Stop the producers and leave the workers running."""
         self._process.stop_adding()
 
     def wait_until_added(self, seconds: float) -> None:
-        """Wait until every add has a reply, or is logged as in doubt.
+        """Wait until every add has received a reply or been logged with an unknown outcome.
 
         Raises:
             DrillError: `drill.load_failed`: it ended, or did not answer within `seconds`.

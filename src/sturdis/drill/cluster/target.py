@@ -38,7 +38,7 @@ from sturdis.model.target import ClusterRequest
 from sturdis.text.units import capitalized
 
 NAME = 8
-"""How many characters of a run's name go into the names of its pods."""
+"""Number of characters of the run name to use in pod names."""
 
 POD_EXEC = Kind("", "v1", "Pod", "pods/exec")
 POD_PORT_FORWARD = Kind("", "v1", "Pod", "pods/portforward")
@@ -57,7 +57,7 @@ class PodsClock(SystemClock):
 
 @contextmanager
 def find(choices: Choices) -> "Iterator[ClusterDrillTarget]":
-    """Yield the deployment of a spec in a cluster, if it is marked for drills.
+    """Yield the configured Kubernetes deployment, provided that it is labeled for drills.
 
     Raises:
         UsageError: The namespace is not a valid name.
@@ -81,7 +81,7 @@ def find(choices: Choices) -> "Iterator[ClusterDrillTarget]":
 
 @dataclass(frozen=True)
 class ClusterDrillTarget:
-    """The deployment of a spec in a cluster, in a namespace that is marked for drills.
+    """A Kubernetes deployment in a namespace that is labeled for drills.
 
     Args:
         cluster: The Kubernetes cluster.
@@ -102,7 +102,7 @@ class ClusterDrillTarget:
 
     @property
     def server(self) -> str:
-        """The image of the server; empty: the pod may not be read."""
+        """The server's image, or an empty string if the pod cannot be read."""
         try:
             pod = self.cluster.get(self.place.pod) or {"spec": {"containers": ()}}
         except ClusterError:
@@ -115,7 +115,7 @@ class ClusterDrillTarget:
     def refuse_unmarked(self, scenario: Scenario | None = None) -> None:
         """Check that the deployment exists, and that its namespace is marked for drills.
 
-        If the drill's fault affects the whole node of the server, that must be marked, too.
+        If the fault affects the server's entire node, the node must be labeled too.
 
         Raises:
             ClusterError: `cluster.no_pod`, or the cluster does not answer.
@@ -205,7 +205,7 @@ class ClusterDrillTarget:
         return {language: image for language, image in chosen.items() if image}
 
     def _start_loads(self, run: DrillRun, pods: LoadPods, stack: ExitStack) -> Sequence[PodLoad]:
-        """Start the load, which connects to the name that clients are given.
+        """Start the load generators, using the same host name as regular clients.
 
         Raises:
             DrillError: `drill.load_failed`.

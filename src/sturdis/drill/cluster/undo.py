@@ -23,10 +23,10 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.text.invocation import sturdis
 
 KINDS = {kind.kind: kind for kind in (POD, CONFIG_MAP)}
-"""Kinds of objects that a drill makes in a cluster."""
+"""The kinds of objects that a drill creates in a cluster."""
 
 BACK_WITHIN = 120.0
-"""Longest wait for a node to report after it was turned on, in seconds."""
+"""How long to wait for a node to become ready after it is powered on."""
 
 
 def undo(step: steps.InCluster) -> None:
@@ -101,7 +101,7 @@ class LastInfo(AbstractContextManager["LastInfo"]):
         self._poller = threading.Thread(target=self._poll, daemon=True)
 
     def __enter__(self) -> Self:
-        """Return when the server has answered once.
+        """Start polling and wait for the first reply.
 
         Raises:
             DrillError: `drill.not_served`: it does not answer.

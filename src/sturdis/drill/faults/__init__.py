@@ -43,4 +43,4 @@ FAULTS: Mapping[type[Options], type[RigFault]] = {
     options.ServerUpgrade: version.ServerUpgradeFault,
     options.ServerDowngrade: version.ServerDowngradeFault,
 }
-"""Options class to its injector. Cluster-only faults are in `drill/cluster/faults.py`."""
+"""Maps each options class to its fault class. See also `drill/cluster/faults.py`."""

@@ -1,4 +1,4 @@
-"""The fault in which the server's clock jumps."""
+"""A fault that makes the server's clock jump."""
 
 import math
 import time
@@ -50,7 +50,7 @@ class ClockStepFault(ShimFault):
         return ()
 
     def _step(self, ahead: float) -> None:
-        """Set the clock, count what that does to the server, and repair it."""
+        """Set the clock offset, then record and repair its effects on the server."""
         back = ahead < self._ahead
         self.shim.set_clock(ahead)
         self._ahead = ahead

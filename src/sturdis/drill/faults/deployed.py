@@ -1,4 +1,4 @@
-"""A private `sturdis up` with `topology: sentinel` for drills: three servers, three sentinels."""
+"""An isolated local deployment of three servers and three sentinels, used by drills."""
 
 import os
 import signal
@@ -57,7 +57,7 @@ class Deployed:
         """The master name and sentinel addresses that clients are configured with."""
 
     def call(self, address: Address, *words: str | int) -> str:
-        """Return a reply as text."""
+        """Send a command and return the reply as text."""
         with Link(address) as link:
             return replies.text(link.call(*words))
 
@@ -66,7 +66,7 @@ class Deployed:
         return replies.parse(self.call(address, "INFO", section))
 
     def master(self) -> Address:
-        """Return the master that the sentinels name; its port is 0 if none of them answers."""
+        """Return the master's address according to the sentinels, with port 0 if none responds."""
         host, port = self._links.master() or ("", 0)
         return replace(self.servers[0], host=host, port=port)
 
@@ -87,7 +87,7 @@ class Deployed:
             os.kill(int(info["process_id"]), signal.SIGKILL)
 
     def _end(self) -> None:
-        """Kill `up`, and then any server that survived.
+        """Kill the `sturdis up` process, and then any surviving server.
 
         Servers normally stop with `up`, but one that is writing its first AOF ignores SIGTERM.
         """

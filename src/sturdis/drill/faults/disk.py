@@ -32,16 +32,16 @@ from sturdis.drill.local.shim import Shim, SwitchWord
 from sturdis.drill.scenario import Figures
 
 FSYNC_WITHIN = 2.5
-"""Longest wait for the next fsync under load, in seconds: `everysec` begins one each second."""
+"""How long to wait for the next fsync. Under load, `everysec` starts one every second."""
 
 SINCE_FSYNC = (0.05, 0.85)
 """Range of seconds from an fsync to the power cut: after new adds, before the next fsync."""
 
 FSYNC_IN_REWRITE = (0.2, 0.5)
-"""Seconds that each fsync takes while a rewrite begins."""
+"""Range of fsync durations, in seconds, at the start of an AOF rewrite."""
 
 DELAYED_WITHIN = 30.0
-"""Longest wait for an fsync that delays a write or a rewrite, in seconds: a few fsyncs."""
+"""How long to wait for an fsync to delay a write or rewrite. Allows for several fsyncs."""
 
 HELD_BACK = (0.1, 1.0)
 """Range of seconds from a delayed write to the kill, while the server buffers new writes."""
@@ -50,7 +50,7 @@ REFUSED_WITHIN = 15.0
 """Seconds to wait for writes to be refused, which the next fsync or write triggers."""
 
 RECOVERS_WITHIN = 2.5
-"""Seconds that a server gets to recover by itself: two fsyncs of `everysec`."""
+"""Time allowed for automatic recovery, enough for two `everysec` fsyncs."""
 
 HEALED_WITHIN = 10.0
 REWRITTEN_WITHIN = 30.0
@@ -88,7 +88,7 @@ class ShimFault(RigFault):
         return self.rig.shim
 
     def longest_fsync(self) -> float:
-        """Return the longest fsync so far, in seconds, one under way included."""
+        """Return the longest fsync duration in seconds, including any fsync in progress."""
         self._longest = max(self._longest, self.shim.longest_fsync())
         return self._longest
 
@@ -130,7 +130,7 @@ class PowerCutFault(ShimFault):
         return self.start_repaired(number, seconds)
 
     def _wait_after_an_fsync(self) -> bool:
-        """Wait until some time between two fsyncs, when jobs were added since the first."""
+        """Wait for an fsync, then for a random delay so that new jobs are not yet synced."""
         before = self.shim.count(SwitchWord.COMPLETED)
         wait_for(lambda: self.shim.count(SwitchWord.COMPLETED) > before, FSYNC_WITHIN)
         CLOCK.wait(self.dice.uniform(*SINCE_FSYNC))
@@ -149,14 +149,14 @@ class PowerCutFault(ShimFault):
         return begun
 
     def _last_synced(self) -> int | None:
-        """Return when the last completed fsync of an increment began (ms since 1970)."""
+        """Return the start time of the last completed AOF fsync, in Unix milliseconds."""
         records = self.shim.covered().values()
         began = [record.began for record in records if record.increment and record.began]
         return int(max(began) * 1000) if began else None
 
 
 class SlowFsyncFault(ShimFault):
-    """Each fsync takes seconds; SIGKILL during one, after it has delayed a write."""
+    """Slows down fsync, and kills the server during an fsync once a write has been delayed."""
 
     options: fault_options.SlowFsync
 
@@ -165,12 +165,12 @@ class SlowFsyncFault(ShimFault):
         self._slow_down()
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server in an fsync."""
+        """Kill the server during an fsync."""
         require(self._has_delayed, DELAYED_WITHIN, "an fsync that delays a write")
         CLOCK.wait(self.dice.uniform(*HELD_BACK))
         require(self.shim.under_way, DELAYED_WITHIN, "an fsync")
         killed = self.kill(number)
-        under_way = self.shim.under_way()  # the process died in it
+        under_way = self.shim.under_way()  # killed during the fsync
         self.longest_fsync()
         self.counts["delayed_fsyncs"] += killed.delayed_fsyncs or 0
         self.counts["unmet"] += not (under_way or killed.fsync_pending)
@@ -193,7 +193,7 @@ class SlowFsyncFault(ShimFault):
 
 
 class FailedFsyncFault(ShimFault):
-    """Fsync fails with EIO: writes are refused until the fault ends; then SIGKILL.
+    """Makes fsync fail with EIO so that writes are rejected, then kills the server.
 
     After one error, a server that took writes meanwhile fsyncs again, and so recovers. If that
     fsync fails too, the server has nothing left to sync. It accepts no write, so it never fsyncs
@@ -205,7 +205,7 @@ class FailedFsyncFault(ShimFault):
     _failing = False
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Let the next fsyncs fail: as many as the options say in odd rounds, one in even ones."""
+        """Fail the next `options.errors` fsyncs in odd rounds, or a single one in even rounds."""
         self.shim.fail(self.options.errors if number % 2 else 1)
         self._failing = True
         self.counts["unmet"] += not wait_for(self.refuses_writes, REFUSED_WITHIN)
@@ -214,7 +214,7 @@ class FailedFsyncFault(ShimFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """End the fault, let writes recover, and kill the server: that must lose nothing."""
+        """Stop failing fsyncs, wait for recovery, then kill the server to check for data loss."""
         if not self._failing:
             return super().undo(number, seconds)
         self.shim.fail(0)
@@ -229,7 +229,7 @@ class FailedFsyncFault(ShimFault):
         return {**super().figures(), "longest_heal": self._longest_heal}
 
     def _heal(self) -> str:
-        """Wait for writes to recover, else repair as `doctor --heal` does; name the remedy.
+        """Wait for writes to recover or repair them like `doctor --heal`, and return the method.
 
         Raises:
             DrillError: `drill.not_served`: nothing did.
@@ -321,7 +321,7 @@ class DiskFullFault(SmallDiskFault):
         return (killed, Destroyed(killed.at, number, buffer, unwritten))
 
     def figures(self) -> Figures:
-        """Return the counters, the longest recovery in seconds, and the most unwritten jobs."""
+        """Return the counters, the longest recovery time and the peak count of unwritten jobs."""
         more = {"longest_heal": self._longest_heal, "most_unwritten": self._most_unwritten}
         return {**super().figures(), **more}
 
@@ -333,7 +333,10 @@ class DiskFullFault(SmallDiskFault):
 
 
 class DiskFullRewriteFault(SmallDiskFault):
-    """A rewrite runs out of disk space and fails, leaving the old AOF valid; then SIGKILL."""
+    """Makes an AOF rewrite run out of disk space, then kills the server.
+
+    The old AOF remains valid.
+    """
 
     options: fault_options.DiskFullRewrite
     figures_from_zero = ("repaired",)

@@ -36,11 +36,11 @@ return table.concat(found, ' ')
 """Lua script that returns the data of all jobs. A drill has only a few thousand."""
 
 WINDOW = 5000
-"""Milliseconds of writes that a master can acknowledge after its replicas have fallen silent."""
+"""How long a master can keep acknowledging writes after its replicas stop responding."""
 
 
 class FailoverFault(RigFault):
-    """Kills or freezes the master of a Sentinel deployment that this fault starts with `up`.
+    """Starts a local Sentinel deployment, then kills or freezes its master.
 
     `failovers`: rounds in which a replica took over, and the former master became its replica.
     """
@@ -51,7 +51,7 @@ class FailoverFault(RigFault):
     _former: Address
     """The master that was most recently killed or frozen."""
     _failed: Killed | None = None
-    """The kill, listing all recently added jobs; None when no failover is pending."""
+    """The kill event with all recently added jobs, or None if no failover is pending."""
     _step: int | None = None
     """The undo journal's step that resumes a frozen master."""
 
@@ -79,7 +79,7 @@ class FailoverFault(RigFault):
         if self.options.frozen:
             self._step = self.rig.journal.note(ResumeProcess(pid, journal.started(pid)))
         is_frozen = self.options.frozen or self.options.files != "whole"
-        with suppress(ProcessLookupError):  # it ended by itself: a replica takes over all the same
+        with suppress(ProcessLookupError):  # already exited, which also triggers a failover
             os.kill(pid, signal.SIGSTOP if is_frozen else signal.SIGKILL)
         if self.options.files != "whole":
             self._stop_all(pid)
@@ -115,7 +115,7 @@ class FailoverFault(RigFault):
         return False
 
     def _has_successor(self) -> bool:
-        """Return whether the sentinels name a new master, and that master answers."""
+        """Return whether the sentinels report a new master that is responding."""
         master = self.address
         if master.port in (0, self._former.port):
             return False
@@ -124,9 +124,10 @@ class FailoverFault(RigFault):
         return False
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Wait until a replica has taken over, and the former master has all data again.
+        """Wait until a replica has taken over and the old master has resynced.
 
-        `up` fences a frozen master: it would acknowledge what clients have sent it meanwhile.
+        A frozen master is fenced, because it would otherwise acknowledge the writes sent while it
+        was frozen.
 
         Raises:
             DrillError: `drill.not_served`: that takes longer than `seconds`.

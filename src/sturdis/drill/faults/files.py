@@ -1,4 +1,4 @@
-"""Damage to the append-only file, done while the server is down.
+"""Faults that corrupt the append-only file while the server is down.
 
 An increment is an incremental AOF file. The guard is Sturdis' check of the AOF before each start,
 which truncates a torn tail and refuses other damage.
@@ -25,11 +25,11 @@ from sturdis.model.aof.scan import Tail, scan
 from sturdis.model.replies import strings
 
 TRIES = 100
-"""Maximum random draws to find a cut inside a command or transaction; nine in ten are."""
+"""Attempts to pick an offset inside a command or transaction. About 90% of offsets are."""
 
 
 class DamageFault(RigFault):
-    """SIGKILL, followed by damage to the last incremental AOF."""
+    """Base class for faults that kill the server and corrupt its last incremental AOF."""
 
     def inject(self, number: int) -> Sequence[Event]:
         """Kill the server, and damage its last incremental AOF."""
@@ -44,7 +44,7 @@ class DamageFault(RigFault):
 
 
 class TornFault(DamageFault):
-    """Damage to the tail of the incremental AOF. Only the intact part before it must remain.
+    """Base class for faults that damage the end of the AOF, which must be removed on startup.
 
     `left_torn` counts the starts after which the torn part is still in the file, with later writes
     behind it.
@@ -55,7 +55,7 @@ class TornFault(DamageFault):
     _whole = b""
 
     def tear(self, number: int, increment: Path, before: bytes, left: bytes) -> Sequence[Event]:
-        """Overwrite the file, which held `before`, with `left`; return events for lost data."""
+        """Replace the file's content `before` with `left`, and return events for any lost data."""
         increment.write_bytes(left)
         end = last_unit_end(left)
         self._increment, self._whole = increment, left[:end]
@@ -125,12 +125,12 @@ SNAPSHOT = "dump.rdb"
 
 
 class VolumeLostFault(RigFault):
-    """Everything in the data folder is gone."""
+    """Deletes all data in the data directory."""
 
     options: fault_options.VolumeLost
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server, and delete its data and the guard's backups. Settings and locks stay."""
+        """Kill the server and delete its data and AOF backups, keeping the config and locks."""
         killed = self.rig.kill(number)
         self.down = True
         data = self.rig.data
@@ -146,19 +146,19 @@ class VolumeLostFault(RigFault):
 
 
 REFUSED_DATA = frozenset({"data.corrupt", "data.torn_earlier", "data.long_tail"})
-"""Codes by which the guard refuses an append-only file for its content."""
+"""Error codes raised by the startup AOF check for a corrupt file."""
 
 REFUSED_FILE = "reading the append only file"
 """Log message of every supported server that exits because its AOF is damaged."""
 
 
 def is_about_damage(error: SturdisError) -> bool:
-    """Return whether a start failed because of damaged data, as opposed to a timeout or port."""
+    """Return whether startup failed because of corrupt data rather than another cause."""
     return error.code in REFUSED_DATA or REFUSED_FILE in error.why
 
 
 class BitFlipFault(DamageFault):
-    """One bit of the RESP framing flips. The start is refused, and `sturdis repair` runs.
+    """Flips one bit of the RESP framing so that startup fails, then runs `sturdis repair`.
 
     `untold` counts the flips that neither the AOF guard nor the server reported. `cut_whole_units`
     counts the intact commands and transactions that the guard cut off with the damaged one.
@@ -186,7 +186,7 @@ class BitFlipFault(DamageFault):
         return (destroyed(number, content[self._hit.start : self._hit.end]),)
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server; if it is refused, repair the data and start it then."""
+        """Start the server, repairing the data and retrying if it is rejected as corrupt."""
         if not self.down:
             return ()
         before = len(self.rig.guarded)
@@ -207,7 +207,7 @@ class BitFlipFault(DamageFault):
 
 
 def others_cut(found: Layout, hit: Span, offset: int) -> int:
-    """Count the intact commands and transactions that a cut at `offset` removes besides `hit`."""
+    """Count the commands and transactions, other than `hit`, lost by truncating at `offset`."""
     return sum(unit.end > offset and unit != hit for unit in found.units)
 
 
@@ -243,7 +243,7 @@ class BitFlipsFault(CopiesFault):
             self._truth = _digests(server)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Try as many bits as the options say, or all."""
+        """Flip up to `options.trials` random bits, each in a separate copy of the AOF."""
         del number
         content = self.written.increment
         bits = range(len(content) * 8)
@@ -279,7 +279,7 @@ class BitFlipsFault(CopiesFault):
 
 
 def _digests(server: TrialServer) -> Mapping[bytes, bytes]:
-    """Return each key that does not expire with a digest of its value."""
+    """Map each key without a TTL to a digest of its value."""
     with Link(server.address) as link:
         keys = strings(link.call("KEYS", "*"))
         ttls = link.call_all([("PTTL", key) for key in keys])
@@ -296,11 +296,11 @@ LAST = "redis.call('set', 'a', '1'); redis.call('set', 'half', 'done')"
 """The last write. Its 89 bytes (MULTI 15, two commands 60, EXEC 14) allow 88 cuts."""
 
 LATER = "redis.call('set', 'lua', 'v'); redis.call('incr', 'n')"
-"""A later write by a script, which the server writes as a transaction."""
+"""A script run after the restart, which the server logs as a transaction."""
 
 
 def inside(written: WrittenFiles) -> range:
-    """Return the offsets inside the last transaction, which ends the increment."""
+    """Return the byte offsets inside the final transaction of the incremental AOF."""
     return range(written.increment.rindex(MULTI) + 1, len(written.increment))
 
 

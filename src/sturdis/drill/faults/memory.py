@@ -21,16 +21,16 @@ from sturdis.model.bullmq.queues import BATCH
 from sturdis.model.replies import ErrorReply, Reply, strings
 
 REFUSED_WITHIN = 10.0
-"""Longest wait for the first refused write, in seconds."""
+"""How long to wait for the first rejected write."""
 
 FREED_WITHIN = 60.0
 """Seconds to keep cleaning jobs until a write is accepted again."""
 
 REWRITTEN_WITHIN = 30.0
-"""Longest wait for a rewrite, in seconds."""
+"""Maximum time to wait for an AOF rewrite."""
 
 FILLING = "sturdis:drill:filling:"
-"""Prefix of a drill's keys that belong to no job."""
+"""Prefix of the dummy keys that a drill writes to fill memory."""
 
 VALUE = b"x" * 10_000
 """The value of each filler key."""
@@ -56,7 +56,7 @@ class ServerCalls(Protocol):
 
 
 class FullMemory:
-    """`maxmemory` of a server, lowered to what it uses plus `room` bytes."""
+    """Lowers a server's `maxmemory` to its current usage plus `room` bytes."""
 
     def __init__(self, server: ServerCalls, room: int) -> None:
         self._server = server
@@ -80,7 +80,7 @@ class FullMemory:
         return wait_for(lambda: self._refusals() > self._refusals_before, REFUSED_WITHIN)
 
     def free(self, queues: Iterable[tuple[str, str]]) -> None:
-        """Clean queues, by prefix and name, until writes are accepted, and restore the limit.
+        """Clean the (prefix, name) queues until writes succeed, then restore the limit.
 
         Nothing is done if memory was not filled.
         """
@@ -133,7 +133,7 @@ def clean(
     queues: Iterable[tuple[str, str]],
     cleaned: Callable[[], None] = lambda: None,
 ) -> int:
-    """Remove completed jobs of queues, by prefix and name, as users do; return their number.
+    """Remove completed jobs from the (prefix, name) queues via BullMQ and return the count.
 
     Args:
         address: The server.
@@ -166,7 +166,7 @@ async def _clean(
 
 
 class MemoryFullFault(RigFault):
-    """`maxmemory` is lowered to current usage, until BullMQ's `clean` has freed memory."""
+    """Lowers `maxmemory` to the current usage until BullMQ's `clean` frees memory."""
 
     options: fault_options.MemoryFull
     _memory: FullMemory
@@ -182,16 +182,16 @@ class MemoryFullFault(RigFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Let BullMQ remove completed jobs until writes go on, and restore the limit."""
+        """Remove completed jobs with BullMQ until writes succeed, then restore the limit."""
         self._memory.free(self._queues())
         return super().undo(number, seconds)
 
     def figures(self) -> Figures:
-        """Return the counts, and the highest rate of refusals."""
+        """Return the counters and the peak rate of OOM errors."""
         return {**self.counts, **self._memory.figures()}
 
     def _queues(self) -> Iterator[tuple[str, str]]:
-        """Return all queues, by prefix and name."""
+        """Yield the prefix and name of each queue."""
         for key in strings(self.rig.call("KEYS", "*:id")):
             prefix, name, _id = key.decode().rsplit(":", 2)
             yield prefix, name
@@ -222,7 +222,7 @@ class MemoryKernelFault(RigFault):
         return replace(plan, memory_limit=limit, settings={"maxmemory": maxmemory})
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Fill the memory, and let the server rewrite while it is written to."""
+        """Fill the memory, then trigger an AOF rewrite under write load."""
         del number
         try:
             self._fill()
@@ -298,7 +298,7 @@ class MemoryKernelFault(RigFault):
 
 
 def _fields(path: Path) -> Mapping[str, str]:
-    """Read a file of `name value` lines; empty if there is none."""
+    """Parse a file of `name value` lines. Return an empty dict if it does not exist."""
     if not path.exists():
         return {}
     lines = path.read_text(encoding="ascii").splitlines()

@@ -1,4 +1,4 @@
-"""Faults between the server and its clients."""
+"""Network faults between the server and its clients."""
 
 import contextlib
 import os
@@ -46,10 +46,10 @@ REFUSED = b"-ERR max number of clients"
 CONNECT_SECONDS = 5.0
 
 ASKED_WITHIN = 2.0
-"""Seconds to wait for a first reply to drop. Clients on a busy machine send late."""
+"""How long to wait for the first dropped reply, since clients can be slow under load."""
 
 TOLERANCE = 0.9
-"""Share of the delay that a round trip must take: clocks are read a moment early."""
+"""Minimum fraction of the delay that a round trip must take, allowing for timing error."""
 
 
 class ProxyFault(RigFault):
@@ -59,7 +59,7 @@ class ProxyFault(RigFault):
 
     @property
     def entry(self) -> Address:
-        """Where clients connect."""
+        """The address that clients connect to."""
         return Address(self.rig.address.host, self._opened().port)
 
     def close(self) -> None:
@@ -78,7 +78,7 @@ class CutConnectionsFault(ProxyFault):
     options: fault_options.CutConnections
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Drop replies and then reset all connections, as many times as the options say."""
+        """Drop replies and then reset all connections, repeating `options.cuts` times."""
         del number
         proxy = self._opened()
         swallowed, cut_off = proxy.swallowed, proxy.cut_off
@@ -101,7 +101,7 @@ class SlowLinkFault(ProxyFault):
     options: fault_options.SlowLink
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Add latency to all traffic, for the duration in the options."""
+        """Add latency to all traffic for the configured duration."""
         del number
         delay = self._opened().delay = self.options.delay / 1000
         began = time.monotonic()
@@ -112,7 +112,7 @@ class SlowLinkFault(ProxyFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """End the delay."""
+        """Remove the added latency."""
         self._opened().delay = 0.0
         return super().undo(number, seconds)
 
@@ -124,7 +124,7 @@ class PartitionFault(RigFault):
     _firewall: "Firewall | None" = None
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Drop packets for as long as the options say."""
+        """Drop packets for the configured duration."""
         del number
         self._firewall = Firewall(self.rig.address.port, self.rig.journal)
         self._firewall.drop()
@@ -135,7 +135,7 @@ class PartitionFault(RigFault):
         return ()
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Let packets pass, and wait until the server answers."""
+        """End the partition and wait until the server responds."""
         del number
         if self._firewall is not None:
             self._firewall.let_pass()
@@ -158,7 +158,7 @@ class Firewall:
         self.name = f"sturdis_drill_{os.getpid()}_{port}"
 
     def drop(self) -> None:
-        """Drop packets from now on.
+        """Start dropping packets.
 
         Raises:
             DrillError: `drill.lacking`: the kernel does not accept the rules.
@@ -180,12 +180,12 @@ class Firewall:
         return sum(int(words[at + 1]) for at, word in enumerate(words) if word == "packets")
 
     def let_pass(self) -> None:
-        """Drop no more packets. A second call does nothing."""
+        """Stop dropping packets. This is safe to call more than once."""
         self._journal.undo(self._step)
 
 
 def firewall_missing() -> str:
-    """Return why no packets can be dropped here; empty: they can."""
+    """Return the reason nftables cannot be used, or an empty string if it can."""
     if os.geteuid() != 0:
         return "nftables rules require root"
     if shutil.which("nft") is None:
@@ -207,11 +207,11 @@ class Answer(Enum):
 
 
 class ClientStormFault(RigFault):
-    """Clients connect until the server accepts no more.
+    """Opens connections until the server rejects new clients.
 
-    `silent_connections` were neither accepted nor refused within `CONNECT_SECONDS`;
-    `reset_connections` were refused without an error that could be read; `unserved` counts the
-    storms in which no add of the clients that were there before was acknowledged.
+    `silent_connections` counts connections that were neither accepted nor rejected within
+    `CONNECT_SECONDS`, and `reset_connections` counts those closed without an error message.
+    `unserved` counts the storms during which no existing client could add a job.
     """
 
     options: fault_options.ClientStorm
@@ -261,7 +261,7 @@ class ClientStormFault(RigFault):
         return super().undo(number, seconds)
 
     def _has_served(self, since: int) -> bool:
-        """Return whether an add was acknowledged since `since` (ms); True without load."""
+        """Return whether a job was acknowledged after `since` (ms), or True if there is no load."""
         events = log.read(self.ledger)
         added = [event.at for event in events if isinstance(event, Acknowledged)]
         return not added or max(added) >= since
@@ -274,7 +274,7 @@ class ClientStormFault(RigFault):
 
 
 def answer(client: socket.socket) -> Answer:
-    """Send PING on a new connection, whose timeout is set; return what happens to the client."""
+    """Send PING on a new socket and classify the result. The socket must have a timeout."""
     try:
         client.sendall(b"PING\r\n")
         reply = client.recv(100)

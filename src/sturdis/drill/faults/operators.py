@@ -1,6 +1,7 @@
-"""Bugs by which Kubernetes operators lost data or their master, on plain servers and on `up`.
+"""Reproduce Kubernetes operator bugs on plain servers, and test them against Sturdis.
 
-The commands come from the operators' source, which docs/decisions/drills.md#operators names.
+Each bug lost data or left no master. The commands are taken from the operators' source code, which
+is listed in docs/decisions/drills.md#operators.
 """
 
 import shutil
@@ -26,7 +27,7 @@ KEYS = 1000
 """Number of keys written before a bug is replayed."""
 
 NO_FAILOVER = 8.0
-"""Seconds to wait before concluding that no failover comes. With these settings it takes 1.4."""
+"""How long to wait for a failover, which takes about 1.4s with these settings."""
 
 WRITE = "for i = 1, ARGV[1] do redis.call('SET', 'key:' .. i, i) end"
 
@@ -40,7 +41,7 @@ def _server(workshop: Workshop, name: str, *settings: str, port: int = 0) -> Bar
 
 
 def _replica(workshop: Workshop, name: str, master: BareServer, port: int = 0) -> BareServer:
-    """Start a replica, and return when it has all data."""
+    """Start a replica and wait until it has synced."""
     replicaof = ("--replicaof", f"{ports.LOOPBACK} {master.port}")
     replica = _server(workshop, name, *replicaof, port=port)
     require(lambda: _follows(replica), WITHIN, "a replica to sync")
@@ -52,7 +53,7 @@ def _follows(replica: BareServer) -> bool:
 
 
 def _fill(master: Address, replicas: int) -> None:
-    """Write the keys, and return when that many replicas have them."""
+    """Write the test keys and wait until the given number of replicas have them."""
     with Link(master) as link:  # WAIT covers only the writes of its own connection
         link.call("EVAL", WRITE, 0, KEYS)
         require(
@@ -61,10 +62,10 @@ def _fill(master: Address, replicas: int) -> None:
 
 
 def no_master(workshop: Workshop) -> int:
-    """Replay OT-CONTAINER-KIT #1403: the operator finds the master by its replicas, and fails.
+    """Replay OT-CONTAINER-KIT #1403: the operator cannot find a master that has no replicas.
 
-    Master and replica restart with new addresses, and follow nobody; the other replica follows the
-    address that is gone.
+    The master and one replica restart with new addresses as standalone servers. The other replica
+    still points to the old master address.
     """
     master = _server(workshop, "a")
     replica, orphan = (_replica(workshop, name, master) for name in "bc")
@@ -132,9 +133,9 @@ def _master_port(sentinel: BareServer) -> int:
 
 
 def flushed_cluster(workshop: Workshop) -> int:
-    """Replay OT-CONTAINER-KIT #1164: after a restart of all, the cluster is made anew.
+    """Replay OT-CONTAINER-KIT #1164: the cluster is recreated after all nodes restart.
 
-    CLUSTER RESET is refused where there are keys, so FLUSHALL comes first.
+    CLUSTER RESET fails on nodes that hold keys, so the operator runs FLUSHALL first.
     """
     servers = [_in_cluster(workshop, name) for name in "abc"]
     share = -(-16384 // len(servers))
@@ -189,7 +190,7 @@ def _ready_by_its_rule(replica: BareServer) -> bool:
 
 
 def reused_address(workshop: Workshop) -> int:
-    """Replay spotahome #297: a pod of one deployment gets the address that another's master had."""
+    """Replay spotahome #297: a pod reuses the address of another deployment's master."""
     other = _server(workshop, "other")
     other.call("SET", "of", "another")
     master = _server(workshop, "a")
@@ -202,7 +203,7 @@ def reused_address(workshop: Workshop) -> int:
 
 
 def _keys(deployed: Deployed) -> int:
-    """Return how many keys the master has, as soon as there is one that takes writes."""
+    """Wait for a writable master and return its key count."""
     require(lambda: _takes_writes(deployed), WITHIN, "a master to accept writes", every=0.1)
     return int(deployed.call(deployed.master(), "DBSIZE"))
 
@@ -215,7 +216,7 @@ def _takes_writes(deployed: Deployed) -> bool:
 
 
 def lose_two(deployed: Deployed) -> None:
-    """Kill master and replica at once."""
+    """Kill the master and one replica simultaneously."""
     deployed.kill(*deployed.servers[:2])
 
 
@@ -245,7 +246,7 @@ def lose_copies_first(deployed: Deployed) -> None:
 
 
 def _is_empty(deployed: Deployed, replica: Address) -> bool:
-    """Return whether a replica serves, and has no key."""
+    """Return whether a replica is responding and has no keys."""
     try:
         return deployed.call(replica, "DBSIZE") == "0"
     except SturdisError:
@@ -275,11 +276,11 @@ BUGS: Mapping[fault_options.Issue, tuple[Theirs, Ours]] = {
     "spotahome-205": (early_replica, lose_copies_first),
     "spotahome-297": (reused_address, lose_address),
 }
-"""For each issue: the replay of the operator's bug, and the same failure applied to `up`."""
+"""Maps each issue to its reproduction and the equivalent failure for Sturdis."""
 
 
 class OperatorBugFault(RigFault):
-    """Replays an operator's bug on plain servers, then applies the same failure to `up`.
+    """Replays an operator's bug on plain servers, then injects the same failure into Sturdis.
 
     `keys` is the number of keys before. `left_by_operator` and `left_by_sturdis` count the keys on
     the master afterwards; 0 if there is no master.

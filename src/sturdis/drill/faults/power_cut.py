@@ -48,7 +48,7 @@ class PowerCutLoss:
     """The data that a power cut removed from the incremental AOFs."""
 
     lost: int
-    """Bytes that are gone."""
+    """The number of bytes lost."""
     unsynced: int
     """Bytes not covered by an fsync of their file, or of its directory entry."""
     jobs: tuple[str, ...]
@@ -60,10 +60,10 @@ class PowerCutLoss:
 def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     """Simulate a power cut on a data directory whose server is stopped.
 
-    Creations, renames and deletions since the last fsync of their directory are undone from a
-    random one on, because file systems keep them in order. Each file keeps its fsynced part and a
-    random amount of the rest; zeros may follow. A missing page in the middle of a file is not
-    simulated.
+    File creations, renames and deletions since the directory's last fsync are rolled back from a
+    random point onward, because file systems persist them in order. Each file keeps its fsynced
+    part and a random amount of the rest, possibly followed by zeros. Missing pages in the middle of
+    a file are not simulated.
     """
     records = shim.covered()
     before = {path: path.read_bytes() for path in _files(data) if path.name.endswith(INCREMENT)}
@@ -84,7 +84,7 @@ def cut(data: Path, shim: Shim, dice: Random) -> PowerCutLoss:
     shim.settle(durable=True)
     for path in before:
         if not _is_loaded(path):
-            intact_sizes[path] = 0  # it exists, and no manifest names it any more
+            intact_sizes[path] = 0  # no longer listed in the manifest
     return _loss(before, synced, intact_sizes)
 
 
@@ -108,7 +108,7 @@ def _loss(
 
 
 def _is_loaded(path: Path) -> bool:
-    """Return whether a server would load a file: the manifest names it, or there is none."""
+    """Return whether the manifest lists the file, or True if there is no manifest."""
     try:
         read = manifest.parse(path.with_name(guard.MANIFEST).read_bytes())
     except FileNotFoundError:
@@ -117,7 +117,7 @@ def _is_loaded(path: Path) -> bool:
 
 
 def _synced(path: Path, records: Mapping[tuple[int, int], FsyncRecord]) -> int | None:
-    """Return how much of a file fsyncs cover; None: the shim never saw it."""
+    """Return the number of fsynced bytes in a file, or None if the shim did not track it."""
     stat = path.stat()
     record = records.get((stat.st_dev, stat.st_ino))
     return record.synced if record else None

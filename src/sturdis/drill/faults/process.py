@@ -1,4 +1,4 @@
-"""Faults of the server's process."""
+"""Faults that kill or freeze the server process."""
 
 import re
 import shutil
@@ -42,7 +42,7 @@ EXPIRED_WITHIN = 60.0
 
 
 class KillFault(RigFault):
-    """SIGKILL under load: at any moment, during an AOF rewrite, or while the server loads.
+    """Kills the server at a random time, during an AOF rewrite, or while it loads its data.
 
     After a kill in a rewrite, the remaining AOF is verified: it must have the same digest before
     and after another rewrite.
@@ -52,7 +52,7 @@ class KillFault(RigFault):
     _unfinished: Sequence[Path] = ()
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Kill the server at the moment that the drill asks for."""
+        """Kill the server at the moment specified by the drill."""
         match self.options.moment:
             case Moment.REWRITE:
                 return (self._kill_in_rewrite(number),)
@@ -89,7 +89,7 @@ class KillFault(RigFault):
         return self.rig.info().get("aof_rewrite_in_progress") == "1"
 
     def _kill_in_loading(self, number: int) -> Killed:
-        """Kill the server, start it so that it loads slowly, and kill it again as it does."""
+        """Kill the server, restart it with slow loading, and kill it again while it loads."""
         killed = self.kill(number)
         log = self.rig.data / data_folder.LOG
         before = log.stat().st_size
@@ -137,7 +137,7 @@ def _has_expiring_keys(rig: Rig) -> bool:
 
 
 class StopFault(RigFault):
-    """SIGSTOP, until it is undone."""
+    """Freezes the server with SIGSTOP until the fault is undone."""
 
     _step: int | None = None
 

@@ -23,9 +23,9 @@ Result = TypeVar("Result")
 
 
 class Proxy(AbstractContextManager["Proxy"]):
-    """Listens on a free port of loopback and forwards to `port` there, until the context ends.
+    """A context manager that forwards a free loopback port to `port`.
 
-    While the server is down, a client sees its connection end.
+    While the server is down, client connections are closed.
 
     Args:
         port: Where the server listens.
@@ -35,9 +35,9 @@ class Proxy(AbstractContextManager["Proxy"]):
         self.delay = 0.0
         """Added latency in seconds, in each direction."""
         self.swallowed = 0
-        """Bytes of replies that no client received."""
+        """Number of reply bytes that were dropped."""
         self.cut_off = 0
-        """Connections that were cut."""
+        """Number of connections that were reset."""
         self._target = port
         self._swallowing = False
         self._connections: dict[asyncio.StreamWriter, list[asyncio.StreamWriter]] = {}
@@ -52,11 +52,11 @@ class Proxy(AbstractContextManager["Proxy"]):
         self._swallowing = True
 
     def cut(self) -> None:
-        """Reset all connections; those that are made from now on get their replies."""
+        """Reset all connections and stop dropping replies."""
         self._run(self._cut())
 
     def close(self) -> None:
-        """Cut all connections, and listen no more."""
+        """Reset all connections and stop listening."""
         self._run(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -73,7 +73,7 @@ class Proxy(AbstractContextManager["Proxy"]):
         for writers in self._connections.values():
             for writer in writers:
                 connection = writer.get_extra_info("socket")
-                with contextlib.suppress(OSError):  # one side may have ended by itself
+                with contextlib.suppress(OSError):  # one side may already be closed
                     connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
                 writer.transport.abort()
         self._connections.clear()
@@ -87,7 +87,7 @@ class Proxy(AbstractContextManager["Proxy"]):
         await asyncio.gather(*others, return_exceptions=True)
 
     async def _connect(self, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
-        """Forward for one client until both sides have ended."""
+        """Forward one client's traffic until both sides have closed."""
         writers = self._connections[client] = [client]
         try:
             replies, server = await asyncio.open_connection(LOOPBACK, self._target)

@@ -34,7 +34,7 @@ RECENT = 30_000
 """Look-back for recently added jobs, in milliseconds. Exceeds every tolerated loss window."""
 
 REPAIRED_WITHIN = 300.0
-"""Timeout of a repair in seconds. On an idle machine a drill's data takes two."""
+"""Timeout for a repair, which takes about two seconds on an idle machine."""
 
 UUID = re.compile(rb"[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}")
 JOB_UUID = re.compile(rb'"uuid" ?: ?"(' + UUID.pattern + rb')"')
@@ -42,7 +42,7 @@ JOB_UUID = re.compile(rb'"uuid" ?: ?"(' + UUID.pattern + rb')"')
 
 
 class RigFault:
-    """A fault of a local server, used for all rounds of a drill.
+    """Base class for local server faults. One instance is used for all rounds of a drill.
 
     Args:
         options: The fault's options from the drill's file. Subclasses narrow the type.
@@ -55,8 +55,8 @@ class RigFault:
     figures_from_zero: ClassVar[Sequence[str]] = ()
     """Counters that are reported even when they are zero.
 
-    `unmet` counts the rounds in which a fault had no effect. Faults that always have one lack this
-    figure, so that no drill can expect it to be 0."""
+    `unmet` counts the rounds in which the fault had no effect. Faults that always take effect omit
+    this counter, so that a drill cannot assert that it is 0."""
 
     @staticmethod
     def plan(options: Any, plan: RigPlan) -> RigPlan:
@@ -71,7 +71,7 @@ class RigFault:
         self.ledger = ledger
         self.counts: Counter[str] = Counter(dict.fromkeys(self.figures_from_zero, 0))
         self.down = False
-        """Whether the server was ended, and has to be started again."""
+        """Whether the server is down and needs to be restarted."""
         self.sentinels: Sentinels | None = None
         """The sentinels that clients ask for the master; None if they connect to `entry`."""
 
@@ -82,7 +82,7 @@ class RigFault:
 
     @property
     def entry(self) -> Address:
-        """Where clients connect."""
+        """The address that clients connect to."""
         return self.address
 
     def prepare(self) -> None:
@@ -97,7 +97,7 @@ class RigFault:
         raise NotImplementedError
 
     def undo(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server again if it was ended.
+        """Restart the server if it is down.
 
         Raises:
             DrillError: `drill.not_served`.
@@ -135,7 +135,7 @@ class RigFault:
         return structs.replace(killed, unwritten=tuple(sorted(missing)), files_read=True)
 
     def start_repaired(self, number: int, seconds: float) -> Sequence[Event]:
-        """Start the server as `undo` does; where the guard refuses the data, repair it first.
+        """Start the server, repairing the data first if the startup AOF check rejects it.
 
         Raises:
             DrillError: As for `undo` and `repair`.
@@ -174,7 +174,7 @@ class RigFault:
         return self.rig.as_healed().refusing().state is WriteState.MISCONF
 
     def refuses_reads(self) -> bool:
-        """Return whether the server does not answer a read."""
+        """Return whether a read command fails or gets no response."""
         try:
             return not isinstance(self.rig.call("DBSIZE"), int)
         except TargetError:
@@ -242,7 +242,7 @@ def jobs_in(content: bytes) -> tuple[str, ...]:
 
 
 def destroyed(number: int, content: bytes) -> Destroyed:
-    """Return a `Destroyed` event for `content`, timed now, in round `number`."""
+    """Return a data loss event for `content` in round `number`, with the current time."""
     return Destroyed(CLOCK.now(), number, len(content), jobs_in(content))
 
 
@@ -257,5 +257,5 @@ def last_unit_end(content: bytes) -> int:
 
 
 def temporary_files(data: Path) -> list[Path]:
-    """Return the files of rewrites that were not completed."""
+    """Return the temporary files left by unfinished AOF rewrites."""
     return sorted(data.rglob("temp-rewriteaof-*"))

@@ -1,4 +1,4 @@
-"""Another release of the server, started on the same data."""
+"""Faults that start a different server version on the same data."""
 
 import os
 import re
@@ -21,16 +21,16 @@ from sturdis.model import servers
 from sturdis.model.servers import Server
 
 UP_ENDS_WITHIN = 60.0
-"""Longest wait for `sturdis up` to serve or to refuse, in seconds; it needs about one."""
+"""Timeout for `sturdis up` to start or fail. It normally takes about a second."""
 
 REFUSED = "data.newer_server"
-"""The error code when data was written by a newer server release."""
+"""The error code for data written by a newer server version."""
 
 ERROR = re.compile(r"^error\[([a-z._]+)\]", re.MULTILINE)
 
 
 class VersionFault(RigFault):
-    """The server is stopped, and another one is started on its data."""
+    """Base class for faults that restart the server with a different binary."""
 
     options: fault_options.ServerUpgrade | fault_options.ServerDowngrade
     wanted: ClassVar[str]
@@ -42,7 +42,7 @@ class VersionFault(RigFault):
         """Find the other server.
 
         Raises:
-            DrillError: `drill.lacking`: this machine has none.
+            DrillError: `drill.lacking` if no suitable server is installed.
         """
         self.old = self.rig.server
         offered = (offer.server for offer in binaries.offers(None, None))
@@ -71,7 +71,7 @@ class VersionFault(RigFault):
 
 
 class ServerUpgradeFault(VersionFault):
-    """A newer server takes over the data; afterwards the old one does, if it can read it.
+    """Upgrades the server, then rolls back if the old version can still read the data.
 
     `not_loaded` counts the rounds in which the newer server failed to load data that `up` would
     allow. `unmet` counts those in which a server of another version answered.
@@ -82,7 +82,7 @@ class ServerUpgradeFault(VersionFault):
     wanted = "can read all data written by"
 
     def suits(self, other: Server) -> bool:
-        """Return whether `other` is a different release that can load the current server's data."""
+        """Return whether `other` is a different version that can load the current data."""
         same = (other.product, other.version[:2]) == (self.old.product, self.old.version[:2])
         return not same and servers.can_read(other, self.old)
 
@@ -117,8 +117,8 @@ class ServerUpgradeFault(VersionFault):
 class ServerDowngradeFault(VersionFault):
     """An older server is started on data that it cannot read.
 
-    This is tried twice: with `sturdis up` on a copy, and on the data itself after deleting the
-    record of which release wrote it, so that only the AOF guard protects it.
+    The drill first runs `sturdis up` on a copy. It then starts the server on the original data with
+    the version record deleted, so that only the startup AOF check protects it.
 
     `turned_away` counts starts refused because of the release, `untold` starts that were not
     refused, and `unmet` starts that failed for another reason. `changed_files` counts modified
@@ -134,7 +134,7 @@ class ServerDowngradeFault(VersionFault):
         return not servers.can_read(other, self.old)
 
     def inject(self, number: int) -> Sequence[Event]:
-        """Have the base written in the newer format, stop the server, and start the older one."""
+        """Rewrite the AOF in the newer format, stop the server, and start the older version."""
         self.counts["unmet"] += bool(self.rig.as_healed().rewrite())
         self.stop()
         copy = self.rig.data.parent / f"asked-{number}"
@@ -177,7 +177,7 @@ def up(server: str, data: Path) -> str:
     """Run `sturdis up` on a data directory; return its error code, or "" on success.
 
     Raises:
-        DrillError: `drill.not_served`: it neither served nor refused in time.
+        DrillError: `drill.not_served` if the command times out.
     """
     command = [*RUN_MODULE, "sturdis", "up", "--data", str(data), "--server", server]
     command += ["--port", "0", "--metrics-port", "0", "--", sys.executable, "-c", ""]
@@ -196,7 +196,7 @@ def up(server: str, data: Path) -> str:
 
 
 def files_in(folder: Path) -> set[tuple[str, bytes]]:
-    """Return the path and content of each file below a data folder, locks left out."""
+    """Return the path and content of each file in a data directory, except lock files."""
     locks = {data_folder.LOCK, data_folder.UP_LOCK}
     files = (path for path in folder.rglob("*") if path.is_file() and path.name not in locks)
     return {(str(path.relative_to(folder)), path.read_bytes()) for path in files}

@@ -29,11 +29,11 @@ CHUNK = 1 << 20
 
 
 class LedgerLog(AbstractContextManager["LedgerLog"]):
-    """Appends events to a file of its own in `folder`; threads may share it.
+    """A thread-safe event log that appends to its own file in `folder`.
 
     Args:
-        folder: Where all logs of one drill are; made if it is missing.
-        writer: Names the file; no other process may use the same name.
+        folder: The directory for all of the drill's logs. Created if missing.
+        writer: The base name of the file, which must be unique to this process.
 
     Raises:
         DrillError: `drill.log_lost`: the file exists already, or cannot be made.
@@ -55,9 +55,10 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
         self._writer.start()
 
     def append(self, *events: Event) -> "Future[None]":
-        """Return a future that is done when the events are on disk; at once if there are none.
+        """Append events and return a future that completes once they are on disk.
 
-        It raises `drill.log_lost` if they cannot be written.
+        The future completes immediately if there are no events, and raises `drill.log_lost` if the
+        write fails.
         """
         if not events:
             done: Future[None] = Future()
@@ -71,7 +72,7 @@ class LedgerLog(AbstractContextManager["LedgerLog"]):
             return self._durable
 
     def close(self) -> None:
-        """Write what was appended, and close the file. A second call does nothing."""
+        """Flush pending events and close the file. Safe to call more than once."""
         with self._wakeup:
             if self._closing:
                 return
@@ -133,9 +134,9 @@ class LogFollower:
 
 
 def read(folder: Path) -> tuple[Event, ...]:
-    """Return the events of every log in `folder`, even while their writers go on.
+    """Return the events from all logs in `folder`. Safe to call during writes.
 
-    A last line that is not complete is left out: nobody relied on it, since it was never on disk.
+    An incomplete last line is skipped. It was never fsynced, so nothing depends on it.
 
     Raises:
         DrillError: `drill.log_damaged`: a complete line is not an event. `drill.log_lost`: a file
@@ -154,7 +155,7 @@ def read(folder: Path) -> tuple[Event, ...]:
 
 
 def require_readable(folder: Path) -> None:
-    """Refuse logs in `folder` that have a line of a newer format.
+    """Raise an error if any log in `folder` contains a line in a newer format.
 
     Raises:
         FormatError: `format.newer`.

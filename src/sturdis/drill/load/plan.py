@@ -1,7 +1,7 @@
-"""The plan of a load: what producers add and workers do, the same in every language.
+"""Language-independent configuration for the load generator's producers and workers.
 
-A load process reads it from its standard input. The seed alone decides which job is the n-th, so a
-load can be repeated; only the UUIDs are new each time.
+A load generator reads the plan from standard input. The seed determines the sequence of jobs, so
+runs are reproducible except for the UUIDs.
 """
 
 import hashlib
@@ -19,7 +19,7 @@ class JobKind(Enum):
     DELAYED = "delayed"
     PRIORITISED = "prioritised"
     RETRIED = "retried"
-    """It fails its first attempts on purpose."""
+    """A job that deliberately fails its first attempts."""
     FLOW = "flow"
     """A parent that waits for its children."""
 
@@ -40,19 +40,19 @@ PRIORITIES = 10
 """Number of priorities used, starting at 1. BullMQ allows up to 2^21."""
 
 CHILDREN = 2
-"""Children of a flow's parent."""
+"""Number of child jobs in each flow."""
 
 END = b"end\n"
-"""An input line that stops a load like end of file, which a pod's exec stream cannot send."""
+"""Input line that stops the load generator, since a pod's exec stream cannot send EOF."""
 
 
 class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The configuration of one load process. Times are in milliseconds."""
 
     writer: str
-    """Names the process in its log's file name, and as the worker in its events."""
+    """The process name, used in the log file name and as the worker name in events."""
     folder: str
-    """The folder for its log."""
+    """The directory for the event log."""
     address: Address
     queues: tuple[str, ...]
     sentinels: Sentinels | None = None
@@ -60,17 +60,17 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     seed: int = 0
     prefix: str = "bull"
     rate: float = 50.0
-    """Adds a second, a flow counting as one; 0: it adds nothing."""
+    """Jobs added per second, or 0 to add none. A flow counts as one job."""
     adds_at_once: int = 50
     """Maximum number of adds in flight."""
     mix: tuple[JobKind, ...] = tuple(JobKind)
-    """Kinds of jobs, in even shares; a kind that is listed twice comes twice as often."""
+    """Job kinds to choose from with equal probability. Repeat a kind to increase its share."""
     longest_delay: int = 1000
-    """Delayed jobs wait from 1 ms up to this."""
+    """Maximum delay of a delayed job. The minimum is 1 ms."""
     most_failures: int = 2
     """Maximum number of deliberate failures of a retried job; the minimum is one."""
     workers: int = 1
-    """Workers for each queue; 0: it processes nothing."""
+    """Number of workers per queue, or 0 to process no jobs."""
     jobs_at_once: int = 10
     """BullMQ's `concurrency`: jobs that one worker processes at once."""
     work: int = 5
@@ -86,11 +86,11 @@ class LoadPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     settle: int = 10_000
     """How long to wait for outstanding adds at the end, before logging them as in doubt."""
     definite: tuple[str, ...] = DEFINITE
-    """First words of error replies that mean that nothing was written."""
+    """Error prefixes which guarantee that nothing was written."""
 
 
 class JobOrder(msgspec.Struct, frozen=True):
-    """One job to add, or one flow."""
+    """A job or flow to add."""
 
     kind: JobKind
     queue: str

@@ -19,17 +19,17 @@ from sturdis.errors import DrillError
 from sturdis.model.commands import shell_command
 
 PYTHON = (*RUN_MODULE, "sturdis.drill.load.python_bullmq")
-"""The command of the load that uses Python's BullMQ, a dependency of Sturdis."""
+"""Command that runs the Python load generator. BullMQ is a dependency of Sturdis."""
 
 READY_SECONDS = 180.0
-"""Longest wait for a load to be ready; importing its client takes 1 s, or 60 on a busy machine."""
+"""Startup timeout. Importing the client takes 1s, or up to 60s on a busy machine."""
 
 END_SECONDS = 60.0
-"""Longest wait for a load to end by itself; its workers take 10 s, or more on a busy machine."""
+"""Graceful exit timeout. Closing the workers takes 10s, or longer on a busy machine."""
 
 
 def node(modules: Path) -> Sequence[str]:
-    """Return the command of the load by the Node BullMQ in `modules`/node_modules.
+    """Return the command for the Node.js load generator, using `modules`/node_modules.
 
     Raises:
         DrillError: `drill.load_failed`: there is no node, or no bullmq there.
@@ -61,7 +61,7 @@ def release(modules: Path) -> str:
 
 
 def commands(modules: Path | None) -> Mapping[str, Sequence[str]]:
-    """Return the command of each load by its name: Python's, and Node's if `modules` is given.
+    """Return the load generator commands by name, including Node.js if `modules` is set.
 
     Raises:
         DrillError: `drill.load_failed`: there is no Node BullMQ in `modules`.
@@ -78,7 +78,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         errors_in: The local folder for its standard error; None for the plan's folder.
 
     Raises:
-        DrillError: `drill.load_failed`: it did not get ready.
+        DrillError: `drill.load_failed` if the process does not become ready.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         return self._process.poll()
 
     def stop_adding(self) -> None:
-        """Stop the load's producers. Its workers go on."""
+        """Stop the producers but keep the workers running."""
         self._send(b"stop adding")
 
     def wait_until_added(self, seconds: float) -> None:
@@ -125,7 +125,7 @@ class LoadProcess(AbstractContextManager["LoadProcess"]):
         """Let the workers finish their current jobs, and wait until the process exits.
 
         Raises:
-            DrillError: `drill.load_failed`: it ended with another status than 0, or not at all.
+            DrillError: `drill.load_failed` on a nonzero exit code or a timeout.
         """
         self._input.close()
         try:

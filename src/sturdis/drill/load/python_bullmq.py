@@ -49,7 +49,7 @@ LEFT_AND_RETRIED = [
     exceptions.ReadOnlyError,
     exceptions.TimeoutError,
 ]
-"""Errors after which the recommended client connects again, and repeats the command."""
+"""Errors that make the recommended client reconnect and retry the command."""
 
 
 class MasterConnection(SentinelManagedConnection):
@@ -90,14 +90,14 @@ def connect_bullmq(address: Address, sentinels: Sentinels | None = None) -> Redi
 
 
 def error_line(error: Exception) -> str:
-    """Return the server's whole error line, or the client's error on the connection."""
+    """Return the server's full error reply, or the client's connection error message."""
     if isinstance(error, exceptions.RedisError):
         return redis_py.error_line(error)
     return str(error) or type(error).__name__
 
 
 NEVER_SETTLED = "never settled"
-"""Logged for an add that has no answer when the producer ends."""
+"""The reason logged for a job that is still awaiting a reply when the producer stops."""
 
 
 def now() -> int:
@@ -106,7 +106,7 @@ def now() -> int:
 
 
 class Producer:
-    """Adds the jobs of a plan, at its rate.
+    """Adds jobs at the rate set in the load plan.
 
     Args:
         plan: The load's configuration.
@@ -128,7 +128,7 @@ class Producer:
         self._adds: dict[asyncio.Task[None], Sequence[Intent]] = {}
 
     async def run(self) -> None:
-        """Add jobs until it is cancelled; adds that were sent go on."""
+        """Add jobs until cancelled. Requests already in flight keep running."""
         number, begun = 0, time.monotonic()
         while True:
             await asyncio.sleep(begun + number / self._plan.rate - time.monotonic())
@@ -141,7 +141,7 @@ class Producer:
             number += 1
 
     async def settle(self) -> None:
-        """Wait for the answers to all adds, log those without one as in doubt, and close."""
+        """Wait for pending replies, log unanswered requests as in doubt, and close the queues."""
         if self._adds:
             _settled, open_adds = await asyncio.wait(self._adds, timeout=self._plan.settle / 1000)
             for add in open_adds:
@@ -209,7 +209,7 @@ class Producer:
 
 
 def _intents(order: JobOrder) -> tuple[Intent, ...]:
-    """Return the `Intent` events to log before an add: of one job, or of a parent and children."""
+    """Return the `Intent` events to log before adding a job or flow."""
     at, kind = now(), order.kind.value
     first = Intent(at, str(uuid4()), order.queue, kind, order.delay)
     if order.kind is not JobKind.FLOW:
@@ -246,7 +246,7 @@ class UniqueTokenWorker(Worker):  # type: ignore[misc]  # BullMQ has no types
 
 
 class Workers:
-    """The workers of a plan, on all of its queues. They start on construction.
+    """Runs workers on every queue in the load plan, starting on construction.
 
     Args:
         plan: The load's configuration.
@@ -278,7 +278,7 @@ class Workers:
             worker.on("error", _print_error)
 
     async def close(self) -> None:
-        """Close all workers, after running jobs have ended or time is up."""
+        """Close all workers once their active jobs finish or the timeout expires."""
         closing = (self._close(worker) for worker in self._workers)
         await asyncio.gather(*closing)
 
@@ -314,7 +314,7 @@ def _print_error(error: Exception, *_job: object) -> None:
 
 
 def main() -> int:
-    """Run the plan on standard input until that ends; return the exit status."""
+    """Run the plan read from standard input until EOF, and return the exit code."""
     # BullMQ warns about the server's eviction policy, which does not concern the drill.
     warnings.simplefilter("ignore")
     gc.freeze()  # Full garbage collections over all modules would pause the load.

@@ -40,10 +40,10 @@ def pending(link: Link, prefix: str, names: Sequence[str]) -> int:
 
 
 def take(address: Address, prefix: str, names: Sequence[str]) -> Survey:
-    """Read every job of the queues whose data names a UUID. Jobs must not move meanwhile.
+    """Read every job with a UUID in its data. The queues must be idle during the scan.
 
     Raises:
-        TargetError: The server does not answer, or refuses to.
+        TargetError: The server does not respond, or rejects the commands.
         AccessError: Authentication failed.
     """
     at = clock.now_ms()

@@ -1,1 +1,1 @@
-"""Drills on a server of this machine."""
+"""Drills that run against a local server."""

@@ -1,4 +1,4 @@
-"""Plain servers and sentinels, run without the AOF guard, a supervisor or a spec."""
+"""Plain servers and sentinels with no startup AOF check, supervisor or config file."""
 
 from collections.abc import Sequence
 from contextlib import ExitStack

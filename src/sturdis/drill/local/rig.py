@@ -1,7 +1,7 @@
-"""The rig: a local server that a drill owns, and can kill and restart without delay.
+"""The test rig: a local server that a drill can kill and restart without delay.
 
-It has the same settings, AOF guard and data directory as under `up`, but no supervisor, which would
-back off after each kill (docs/decisions/supervision.md#restarts).
+It uses the same settings, startup AOF check and data directory as `sturdis up`. It has no
+supervisor, which would back off after each kill (docs/decisions/supervision.md#restarts).
 """
 
 import contextlib
@@ -42,40 +42,40 @@ if TYPE_CHECKING:
 CGROUPS = Path("/sys/fs/cgroup")
 
 SERVED_WITHIN = 60.0
-"""Longest wait for the server after a start, in seconds."""
+"""How long to wait for the server to become ready."""
 
 POLL_SECONDS = 0.01
-"""Interval at which a starting server is probed; it needs about 30 ms."""
+"""Polling interval during server startup, which takes about 30 ms."""
 
 LOG_CHARACTERS = 300
-"""How much of the log's end an error shows."""
+"""Number of characters from the end of the log to include in an error."""
 
 
 @dataclass(frozen=True)
 class RigPlan:
-    """How a rig is set up."""
+    """The configuration of a drill's server."""
 
     server: str | None = None
-    """A path, a name on PATH, or `embedded`; None chooses as `up` does."""
+    """A path, a name on PATH, or `embedded`. None uses the same default as `sturdis up`."""
     guarded: bool = True
-    """Whether the AOF guard truncates a torn tail before each start, as under `up`."""
+    """Whether to truncate an incomplete AOF write before each start, like `sturdis up`."""
     settings: Mapping[str, str] = field(default_factory=dict)
-    """Settings of redis.conf that override the deployment's: name to arguments."""
+    """Overrides for the deployment's redis.conf, keyed by setting name."""
     preload: bool = False
     """Whether the server runs with the LD_PRELOAD shim that intercepts its system calls."""
     small_disk: int | None = None
     """Size in MiB of a tmpfs for the data; None keeps the data in the run's folder."""
     file_limit: int | None = None
-    """Most files that the server may have open at once, connections included."""
+    """Maximum number of open files for the server, including connections."""
     memory_limit: int | None = None
     """The server's cgroup memory limit in bytes; None for no limit."""
 
 
 class Rig(AbstractContextManager["Rig"]):
-    """A server set up as `plan` says, with its data in `folder`. It is killed on exit.
+    """A server configured by `plan`, with its data in `folder`. It is killed on exit.
 
-    Start, kill and close it from one thread: the kernel ends the server with the thread that
-    started it.
+    Start, kill and close it from the same thread, because the kernel kills the server when the
+    thread that started it exits.
 
     Args:
         plan: How it is set up.
@@ -91,7 +91,7 @@ class Rig(AbstractContextManager["Rig"]):
         self.plan = plan
         self.journal = journal
         self.guarded: list[GuardResult] = []
-        """The AOF guard's result for each start at which it changed something."""
+        """The result of each startup AOF check that modified the data."""
         self.cgroup: Path | None = None
         """The cgroup that limits the server's memory; None if the plan sets no limit."""
         self._process: ServerProcess | None = None
@@ -131,7 +131,7 @@ class Rig(AbstractContextManager["Rig"]):
             raise not_served(f"cannot find its incremental AOF file ({error})") from error
 
     def use(self, server: str) -> None:
-        """Use another server binary from the next start on, with the version check of `up`.
+        """Switch binaries for the next start, after the same version check as `sturdis up`.
 
         Raises:
             ServerError: There is no such server.
@@ -142,7 +142,7 @@ class Rig(AbstractContextManager["Rig"]):
         self.server = candidate
 
     def configure(self, **settings: str) -> None:
-        """Write redis.conf for the next start: the deployment's, the plan's, and `settings`.
+        """Write redis.conf for the next start, with overrides from the plan and `settings`.
 
         Underscores in a name stand for hyphens.
         """
@@ -152,14 +152,14 @@ class Rig(AbstractContextManager["Rig"]):
         self._folder.write_conf(redis_conf.redis_conf(Spec(), setup) + "".join(lines))
 
     def start(self, *, wait: bool = True) -> Served:
-        """Run the guard, start the server, and return when it serves all its data.
+        """Check the AOF, start the server, and wait until it has loaded its data.
 
-        With `wait=False` return at once: it may be loading, or end by itself.
+        With `wait=False`, return immediately. The server may still be loading, or may exit.
 
         Raises:
-            DataError: The guard refuses the data.
-            DrillError: `drill.not_served`: it ended, or did not serve in time; with the end of its
-                log. `drill.cut_too_far`: the guard removed more than what was torn.
+            DataError: The startup AOF check rejected the data.
+            DrillError: `drill.not_served`, with the log tail, if the server exits or times
+                out. `drill.cut_too_far` if the check removed intact data.
         """
         if self.plan.guarded:
             before = whole_units(self.data / guard.FOLDER)
@@ -179,7 +179,7 @@ class Rig(AbstractContextManager["Rig"]):
         return self.wait_until_served() if wait else Served(CLOCK.now(), self._round, self.pid)
 
     def wait_until_served(self, seconds: float = SERVED_WITHIN) -> Served:
-        """Return when the server that was started last serves all its data.
+        """Wait until the most recently started server has loaded its data.
 
         Raises:
             DrillError: `drill.not_served`, with the end of its log.
@@ -199,10 +199,10 @@ class Rig(AbstractContextManager["Rig"]):
         return Served(at, self._round, self.pid)
 
     def kill(self, number: int) -> Killed:
-        """Kill the server and then its children, as when a container dies, in round `number`.
+        """Simulate a container crash in round `number` by killing the server, then its children.
 
         Raises:
-            DrillError: `drill.not_served`: it had ended by itself.
+            DrillError: `drill.not_served` if the server had already exited.
         """
         if self._client is None:
             raise not_served("it never responded")
@@ -230,7 +230,7 @@ class Rig(AbstractContextManager["Rig"]):
         return status
 
     def freeze(self) -> int:
-        """Send SIGSTOP; return the journal's number of the step that resumes the server."""
+        """Send SIGSTOP, and return the number of the undo step that resumes the server."""
         step = self.journal.note(ResumeProcess(self.pid, journals.started(self.pid)))
         os.kill(self.pid, signal.SIGSTOP)
         return step
@@ -245,7 +245,7 @@ class Rig(AbstractContextManager["Rig"]):
             return link.call(*command)
 
     def info(self) -> dict[str, str]:
-        """Return the fields of INFO; empty: the server does not answer."""
+        """Return the INFO fields, or an empty dict if the server does not respond."""
         return dict(self._client.info()) if self._client else {}
 
     def as_healed(self) -> HealTarget:
@@ -311,7 +311,7 @@ def require_whole_units(before: Mapping[Path, bytes]) -> None:
         DrillError: `drill.cut_too_far`.
     """
     for path, whole in before.items():
-        if not path.exists():  # the guard removes files that no manifest names
+        if not path.exists():  # The AOF check deletes files not in the manifest.
             continue
         content = path.read_bytes()
         if not content.startswith(whole):
@@ -344,7 +344,7 @@ def _mount_small_disk(path: Path, mebibytes: int, journal: Journal) -> int:
 
 
 def _unmount_small_disk(path: Path, step: int, journal: Journal) -> None:
-    """Unmount a small disk, and leave its content in its place as far as it can be copied.
+    """Unmount the tmpfs, leaving a best-effort copy of its contents at the same path.
 
     Raises:
         DrillError: `drill.not_undone`.
@@ -362,7 +362,7 @@ def _make_cgroup(name: str, limit: int, journal: Journal) -> tuple[Path, int]:
     """Make a control group with a memory limit; return it, and the step that removes it.
 
     Raises:
-        DrillError: `drill.lacking`: the system has none, or not for this user.
+        DrillError: `drill.lacking` if cgroups are not available to this user.
     """
     root, setting = memory_controller()
     cgroup = root / name
@@ -376,7 +376,7 @@ def _make_cgroup(name: str, limit: int, journal: Journal) -> tuple[Path, int]:
 
 
 def memory_controller() -> tuple[Path, str]:
-    """Return where control groups with a memory limit are made, and the file for the limit."""
+    """Return the root directory for memory cgroups and the name of the limit file."""
     if (CGROUPS / "cgroup.controllers").exists():
         return CGROUPS, "memory.max"
     return CGROUPS / "memory", "memory.limit_in_bytes"
@@ -387,7 +387,7 @@ def _limits(
 ) -> Sequence[str]:
     """Return the command prefix that applies these limits and environment variables.
 
-    Root's power over limits is dropped, or the server would raise its own.
+    When running as root, drop CAP_SYS_RESOURCE so that the server cannot raise its own file limit.
     """
     words: list[str] = []
     if cgroup is not None:
@@ -402,7 +402,7 @@ def _limits(
 
 
 def lacking(what: str, why: str) -> DrillError:
-    """Return the error that this machine cannot provide what a drill needs."""
+    """Return the error for a drill prerequisite that this machine does not meet."""
     return DrillError(
         "drill.lacking",
         f"cannot set up {what} for the drill on this machine",
@@ -412,7 +412,7 @@ def lacking(what: str, why: str) -> DrillError:
 
 
 def not_served(why: str, what: str = "the drill's server is not available") -> DrillError:
-    """Return the error that the server is not in the state that the drill needs."""
+    """Return the error for a server that is not in the state the drill requires."""
     return DrillError(
         "drill.not_served",
         what,

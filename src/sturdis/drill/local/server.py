@@ -24,7 +24,7 @@ from sturdis.text.invocation import sturdis
 
 
 class SystemClock:
-    """The clock of this machine."""
+    """The local machine's wall clock."""
 
     def now(self) -> int:
         """Return the time in milliseconds since 1970."""
@@ -41,7 +41,7 @@ SAMPLES = 500
 """Number of pipelined samples: half a second's worth, far longer than a kill takes."""
 
 REPLY_SECONDS = 2.0
-"""Longest wait for the first sample: a server that is behind on its disk answers late."""
+"""Timeout for the first sample. A server with a slow disk may reply late."""
 
 SAMPLE = """\
 local info = redis.call('INFO', 'persistence')
@@ -59,11 +59,11 @@ class FsyncSample:
     """One sample of the server's fsync state. A field is None if it was not observed."""
 
     delayed: int | None = None
-    """`aof_delayed_fsync`."""
+    """The value of `aof_delayed_fsync`."""
     pending: bool | None = None
-    """Whether an fsync was under way, or about to be."""
+    """Whether an fsync was queued or in progress."""
     late: int | None = None
-    """By how much `aof_delayed_fsync` rose since the first sample."""
+    """The increase in `aof_delayed_fsync` since the first sample."""
     at: int | None = None
     """Server time of the sample (ms since 1970); None if unknown, or if the AOF is off."""
 
@@ -124,7 +124,7 @@ def fsync_sample(reply: Reply) -> FsyncSample:
 
 
 def _milliseconds(reply: Reply) -> int | None:
-    """Read the reply of TIME."""
+    """Convert a TIME reply to milliseconds."""
     match reply:
         case (bytes(seconds), bytes(microseconds)):
             return int(seconds) * 1000 + int(microseconds) // 1000
@@ -166,8 +166,8 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         """Kill the server with SIGKILL, and return the event with its last fsync sample.
 
         Raises:
-            DrillError: `drill.not_served`: it had ended by itself. `drill.not_ours`: whoever
-                started it no longer says that it is this process.
+            DrillError: `drill.not_served` if the server had already exited, or
+                `drill.not_ours` if its supervisor reports a different process.
         """
         if int(self.info().get("process_id", self.pid)) != self.pid:
             raise _not_served(f"a different process responded before kill {number}")
@@ -196,7 +196,7 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         self.close()
 
     def info(self) -> Mapping[str, str]:
-        """Return the fields of INFO; empty: the server does not answer."""
+        """Return the INFO fields, or an empty mapping if the server does not respond."""
         try:
             (reply,) = self._link.call_all([("INFO",)])
         except SturdisError:
@@ -208,8 +208,8 @@ class LocalServer(AbstractContextManager["LocalServer"]):
         """Wait until a new server process answers and has loaded its data.
 
         Raises:
-            DrillError: `drill.not_served`: none did within `seconds`. `drill.not_ours`: one did,
-                and it is not the one that was started.
+            DrillError: `drill.not_served` on timeout, or `drill.not_ours` if the responding
+                process was not started by the supervisor.
         """
         deadline = time.monotonic() + seconds
         while True:
@@ -247,10 +247,10 @@ def _not_ours(address: Address, pid: int) -> DrillError:
 
 
 def server_of_up(address: Address) -> int | None:
-    """Return the pid of the server at `address`, if this user's `up --drills` runs it.
+    """Return the PID of the server at `address` if this user started it with `--drills`.
 
-    Return None if there is no such `up`, or if that pid does not listen on the port. The registry
-    may be shared with another container, whose pids mean nothing here.
+    Return None if there is no such local server, or if the process is not listening on the port.
+    The registry may be shared with another container, whose PIDs are not valid here.
     """
     for up in running.find():
         if up.at.drills and address.reaches(up.at.host, up.at.port):

@@ -1,4 +1,4 @@
-"""The LD_PRELOAD shim that injects disk and clock faults: its compilation and its control file.
+"""Compile and control the LD_PRELOAD shim that injects disk and clock faults.
 
 This module and `shim.c` both map the control file, and must agree on its layout.
 """
@@ -67,9 +67,9 @@ class FsyncRecord:
     synced: int
     """The file's size when its last completed fsync began; 0 if none completed."""
     began: float | None
-    """When that fsync began, in seconds since 1970; None if none completed."""
+    """Start time of the last completed fsync in epoch seconds, or None if none completed."""
     under_way: float | None
-    """When an fsync that has not completed began; None: there is none."""
+    """Start time of the fsync in progress, or None if there is none."""
     increment: bool
     """Whether the file is an incremental AOF."""
 
@@ -138,7 +138,7 @@ class Shim:
         return bool(self.count(SwitchWord.LOADED))
 
     def longest_fsync(self) -> float:
-        """Return the duration of the longest fsync in seconds, one under way included."""
+        """Return the longest fsync duration in seconds, including any fsync in progress."""
         waits = [record.under_way for record in self.covered().values() if record.under_way]
         now = time.time()
         return max([self.count(SwitchWord.LONGEST) / SECOND, *(now - began for began in waits)])
@@ -179,7 +179,9 @@ class Shim:
         return changes
 
     def settle(self, *, durable: bool) -> None:
-        """Update the fsync records after files were truncated or deleted. No server may run.
+        """Update the fsync records after files were truncated or deleted.
+
+        The server must not be running.
 
         Args:
             durable: Whether everything that exists now is on disk, as after a power cut.
@@ -193,7 +195,7 @@ class Shim:
             device, inode, synced, began, _under_way, increment = SLOT.unpack_from(
                 self._map, offset
             )
-            if (size := sizes.get((device, inode))) is None:  # gone, and its inode free for another
+            if (size := sizes.get((device, inode))) is None:  # Deleted, so the inode may be reused.
                 synced, began, size = -1, 0, 0
             synced_now = size if durable else min(synced, size)
             if inode:
@@ -216,7 +218,7 @@ class Shim:
 
 
 def library() -> Path:
-    """Return the library, compiled at its first use and kept in the user's cache.
+    """Return the path of the shim library, compiling and caching it on first use.
 
     Raises:
         DrillError: `drill.lacking`.
@@ -246,9 +248,9 @@ def _compile(output: Path) -> None:
 
 
 def missing(server: str) -> str:
-    """Return why the shim does not work with the program `server`; empty: it does.
+    """Return why the shim cannot be used with `server`, or an empty string if it can.
 
-    It is tried with `--version`: a statically linked program does not load it.
+    This runs the binary with `--version`. A statically linked binary does not load the shim.
     """
     if sys.platform != "linux":
         return "requires Linux"

@@ -1,4 +1,4 @@
-"""Benchmarks BullMQ jobs on a scratch server with the target's settings."""
+"""Benchmark BullMQ jobs on a temporary server with the same settings as the user's."""
 
 import re
 import tempfile
@@ -22,7 +22,7 @@ COPIED = (
     "activerehashing", "aof-use-rdb-preamble", "appendfsync", "appendonly", "hz", "io-threads",
     "no-appendfsync-on-rewrite", "save",
 )  # fmt: skip
-"""Settings that decide how fast a server is."""
+"""Settings that affect server performance."""
 
 _HARMLESS = re.compile(r"[a-z0-9 ]*")
 """Matches values that cannot inject configuration lines, even from a hostile server."""
@@ -39,16 +39,16 @@ COMPLETED = "bull:advise:completed"
 
 
 def run(link: Link, data_bytes: int, asked: str | None = None) -> Benchmark:
-    """Measure what a job costs on a server with the same settings as that of `link`.
+    """Measure CPU time per job on a temporary server configured like the connected one.
 
     Args:
-        link: The server, of which only the settings are read.
-        data_bytes: How much data each job has.
-        asked: The program to run, as for `up --server`; None: one of this machine.
+        link: A connection to the server whose settings are copied.
+        data_bytes: The payload size of each job.
+        asked: The server binary, as for `up --server`, or None to use an installed one.
 
     Raises:
-        ServerError: `server.missing` or another: there is no program; `server.exited`: it ended, or
-            no job was processed.
+        ServerError: No usable binary was found (such as `server.missing`), or the server
+            exited or processed no jobs (`server.exited`).
     """
     server = servers.choose(binaries.offers(asked, None)).server
     settings = [word for name, value in _settings(link) for word in (f"--{name}", value)]
@@ -71,7 +71,7 @@ def _not_measured(server: Server, why: str) -> ServerError:
 
 
 def _settings(link: Link) -> Iterator[tuple[str, str]]:
-    """Yield the settings to copy; a server that refuses CONFIG has the defaults copied."""
+    """Yield the settings to copy. If the server rejects CONFIG, the defaults are used."""
     for name in COPIED:
         reply = link.call("CONFIG", "GET", name)
         value = text(reply[1]) if isinstance(reply, tuple) and reply else None
@@ -100,7 +100,7 @@ def _measure(
 
 
 def _wait(link: Link) -> int:
-    """Return how many jobs were completed, when all are or the time is over."""
+    """Wait for all jobs to complete or time out, and return the number completed."""
     end, pause = time.monotonic() + SECONDS, threading.Event()
     while True:
         done = count(link.call("ZCARD", COMPLETED))
@@ -110,7 +110,7 @@ def _wait(link: Link) -> int:
 
 
 def _processor(link: Link) -> float:
-    """Return the server's CPU seconds: those of its main thread, if it reports them."""
+    """Return the server's CPU time in seconds, for the main thread if available."""
     info: Mapping[str, str] = parse(text(ask(link, [("INFO", "cpu")])[0]))
     suffix = "_main_thread" if "used_cpu_user_main_thread" in info else ""
     return float(info[f"used_cpu_user{suffix}"]) + float(info[f"used_cpu_sys{suffix}"])

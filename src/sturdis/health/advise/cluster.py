@@ -1,4 +1,4 @@
-"""Combines what was measured on each master of a Redis Cluster."""
+"""Combine the measurements from all masters of a Redis Cluster."""
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,7 @@ from sturdis.health.advise.workload import CommandUse, Workload
 
 
 def total_load(loads: Sequence[Workload]) -> Workload:
-    """Return the rates of all masters together, and the processor time of the busiest."""
+    """Sum the rates of all masters, taking CPU usage from the busiest one."""
     calls: Counter[str] = Counter()
     spent: Counter[str] = Counter()
     for use in (use for load in loads for use in load.mix):
@@ -31,7 +31,7 @@ def total_load(loads: Sequence[Workload]) -> Workload:
 
 
 def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
-    """Return each resource's lowest headroom among the masters: a queue lives on only one."""
+    """Return each resource's lowest headroom, since a queue cannot span masters."""
     named = (
         replace(room, seen=f"{master}: {room.seen}") for master in rooms for room in rooms[master]
     )
@@ -42,7 +42,7 @@ def tightest_rooms(rooms: Mapping[str, Sequence[Room]]) -> tuple[Room, ...]:
 
 
 def all_tips(tips: Mapping[str, Sequence[Tip]]) -> tuple[Tip, ...]:
-    """Return the tips of all masters, each once, with the masters that it is for."""
+    """Deduplicate the tips, labeling each with the masters it applies to."""
     masters: dict[Tip, list[str]] = {}
     for master, its_tips in tips.items():
         for tip in its_tips:

@@ -1,7 +1,7 @@
-"""Adds and processes BullMQ jobs until it is killed; run with `python -m` and this module's name.
+"""Benchmark load generator that runs until killed. Start it with `python -m`.
 
-Arguments: the path of the server's socket, the number of jobs, and the bytes of data in each. It is
-a process of its own, since a worker may take as long as its jobs to close.
+The arguments are the server's socket path, the number of jobs, and the payload size in bytes. It
+runs in a separate process because closing a worker can take as long as its jobs.
 """
 
 import asyncio
@@ -15,11 +15,11 @@ from redis.asyncio import Redis
 QUEUE = "advise"
 
 AT_ONCE = 50
-"""Jobs that are added, and processed, at the same time."""
+"""Number of jobs to add and process concurrently."""
 
 
 async def run(socket: str, jobs: int, data_bytes: int) -> None:
-    """Add that many jobs while a worker processes them, and go on until the process is killed."""
+    """Add `jobs` jobs while a worker processes them, then run until killed."""
 
     async def process(_job: Job, _token: str) -> None:
         pass
@@ -37,5 +37,5 @@ async def run(socket: str, jobs: int, data_bytes: int) -> None:
 
 
 if __name__ == "__main__":
-    warnings.simplefilter("ignore")  # BullMQ's about the eviction policy
+    warnings.simplefilter("ignore")  # Silence BullMQ's eviction policy warning.
     asyncio.run(run(sys.argv[1], int(sys.argv[2]), int(sys.argv[3])))

@@ -1,4 +1,4 @@
-"""The ways to scale, their costs, and whether it is time."""
+"""Scaling options, their trade-offs, and the decision whether to scale."""
 
 from collections.abc import Sequence
 
@@ -12,7 +12,7 @@ from sturdis.text.invocation import sturdis
 
 
 class Move(Struct, frozen=True):
-    """A way to scale."""
+    """An option for scaling a deployment."""
 
     to: str
     helps: frozenset[str]
@@ -94,14 +94,14 @@ MOVES: Sequence[Move] = (
         ),
     ),
 )
-"""The ways to scale that `advise` offers. Measurements: docs/move-or-scale.md#alternatives."""
+"""The options that `advise` suggests. See docs/move-or-scale.md#alternatives for data."""
 
 
 class Verdict(Struct, frozen=True):
     """Whether the current server is enough, with the explanation."""
 
     stay: bool | None
-    """True to stay, False to scale; None if the measurement cannot tell."""
+    """True if the server is sufficient, False if it needs scaling, or None if unknown."""
     text: str
 
 
@@ -116,11 +116,11 @@ MORE_MASTERS = Move(
     "None, but a queue's scripts are rejected while its hash slot is moving.",
     "Add a node, and move the hash slots of busy queues to it.",
 )
-"""The way to spread the load of a Redis Cluster."""
+"""The option for scaling out a Redis Cluster."""
 
 
 def helping(found: Sequence[Room], *, is_cluster: bool = False) -> tuple[Move, ...]:
-    """Return the moves that relieve the first bottleneck."""
+    """Return the scaling options that relieve the first bottleneck."""
     bottleneck = room.first(found)
     moves = (MOVES[0], MORE_MASTERS) if is_cluster else MOVES
     return tuple(move for move in moves if bottleneck is not None and bottleneck.name in move.helps)

@@ -1,4 +1,4 @@
-"""Samples the statistics and queues of a server. It only reads."""
+"""Read-only sampling of a server's statistics and queues."""
 
 import statistics
 import time
@@ -18,13 +18,13 @@ from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.model.replies import count, parse, text, texts
 
 SEARCH_SECONDS = 5.0
-"""Longest search for queues: enough for about ten million keys."""
+"""Time limit for finding queues, enough for about ten million keys."""
 
 LOOK_SECONDS = 15.0
 """Approximate time limit for reading the queues that were found."""
 
 MEASURED = 100
-"""Number of queues from which one job is sampled for the size of its data."""
+"""Maximum number of queues to sample a job from when estimating payload size."""
 
 USUAL_BYTES = 150
 """Assumed size of a job's data if there is no job to measure."""
@@ -46,8 +46,8 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
     """Sample a server, or one node of a cluster, twice: before and after `pause`.
 
     Raises:
-        TargetError: `target.lost`: it was restarted meanwhile; or it does not answer.
-        RefusedError: The user may not read its queues.
+        TargetError: The server restarted in between (`target.lost`), or does not respond.
+        RefusedError: The user is not allowed to read the queues.
     """
     with Link(address) as link:
         search = search_queues(
@@ -58,7 +58,7 @@ def observe(address: Address, pause: Callable[[], object]) -> Observed:
         sizes = _sizes(link, snapshots)
         first = Sample(time.monotonic(), _statistics(link), sizes)
     pause()
-    with Link(address) as link:  # a new one: the server may close idle connections
+    with Link(address) as link:  # Reconnect, as the server may close idle connections.
         # INFO comes first, so that it does not count our reads.
         at, info = time.monotonic(), _statistics(link)
         last = Sample(at, info, _sizes(link, snapshots))

@@ -12,18 +12,20 @@ from sturdis.model.liveness import LOAD_BYTES_PER_SECOND
 from sturdis.text.units import human_bytes, lasting
 
 FULL = 0.8
-"""Usable share of the CPU, maxmemory and maxclients. Above it `verify` warns about the last two,
-and clients queue for the CPU."""
+"""Usable fraction of the CPU, maxmemory and maxclients.
+
+Above this level, clients wait for the CPU and `verify` warns about memory and connections."""
 
 COMFORTABLE = 3.0
-"""Least headroom at which no action is advised: a busy day may double the load, and a migration
-takes time to prepare."""
+"""Minimum headroom that needs no action.
+
+A busy day can double the load, and a migration takes time to prepare."""
 
 DOWNTIME_SECONDS = 60.0
 """Default for the longest acceptable restart."""
 
 FORK_SECONDS = 1.0
-"""How long a fork may stop all clients: workers renew their locks every 15 s."""
+"""How long a fork may block all clients, given that workers renew locks every 15s."""
 
 COPIES = 3
 """Peak disk use as a multiple of the data: the file doubles before it is rewritten."""
@@ -48,10 +50,10 @@ class Room(Struct, frozen=True):
 
 
 class Benchmark(Struct, frozen=True):
-    """The result of running BullMQ jobs on a scratch server."""
+    """The result of running BullMQ jobs on a temporary server."""
 
     server: str
-    """The scratch server's product and version."""
+    """The temporary server's product and version."""
     jobs: int
     data_bytes: int
     """Bytes of data in each job."""
@@ -67,7 +69,7 @@ class Benchmark(Struct, frozen=True):
 def rooms(
     facts: ServerFacts, load: Workload, downtime: float, benchmark: Benchmark | None = None
 ) -> tuple[Room, ...]:
-    """Return the resources, least headroom first and unknown ones last.
+    """Return the headroom of each resource, lowest first and unknown values last.
 
     Args:
         facts: The server.
@@ -144,7 +146,8 @@ def _processor(load: Workload) -> Room:
         evidence += f" (the estimate uses the average since startup, {100 * used:.1f}%)"
     elif used > load.processor:
         evidence += f" (scripts ran for {100 * used:.1f}% of the time)"
-    # One busy queue keeps one thread busy, and many queues all of them; INFO does not say which.
+    # One busy queue loads one thread, while many queues load all threads. INFO does not distinguish
+    # these cases.
     least, most = _ratio(FULL, used), _ratio(FULL * load.threads, used)
     if least < COMFORTABLE <= most:
         return Room("processor", None, f"{evidence}. INFO does not report the load of each thread")

@@ -35,7 +35,7 @@ class Advice(Struct, frozen=True):
     target: str
     load: Workload
     rooms: Sequence[Room]
-    """Least headroom first."""
+    """The headroom of each resource, lowest first."""
     tips: Sequence[Tip]
     verdict: Verdict
     complete: bool
@@ -55,7 +55,7 @@ def advise(
 ) -> Advice:
     """Return a server's headroom, and what to do when it runs out.
 
-    The server is only read. Of a Redis Cluster, all masters are measured at the same time.
+    The server is not modified. In a Redis Cluster, all masters are measured concurrently.
 
     Args:
         target: As for `verify`.
@@ -111,7 +111,7 @@ def _name(master: Address) -> str:
 
 
 def _observe_masters(reached: Reached, seconds: float) -> tuple[dict[Address, Observed], list[str]]:
-    """Measure all masters side by side; return those that answered, and why others did not.
+    """Measure all masters concurrently, and return the samples and any failure messages.
 
     Raises:
         TargetError: None answered, or `target.not_allowed`.
@@ -130,7 +130,7 @@ def _observe_masters(reached: Reached, seconds: float) -> tuple[dict[Address, Ob
                 except (RefusedError, TargetError) as error:
                     errors[master] = error
         finally:
-            ended.set()  # after Ctrl-C, nobody waits out the time
+            ended.set()  # Wake the threads early on Ctrl-C.
     failures = [f"cannot reach {part} ({why})" for part, why in reached.unreached.items()]
     if not observed:
         raise _not_measured(reached.name, next(iter(errors.values()), None), failures)

@@ -15,13 +15,13 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import counted
 
 ABOUT_SIZE = ("bullmq.retention", "bullmq.events", "keys.expiry")
-"""The checks of `verify` that find what fills the memory."""
+"""The `verify` checks that detect wasted memory."""
 
 SLOW_MILLISECONDS = 10.0
-"""Average time of a command that other clients notice: BullMQ's own take below 0.2 ms."""
+"""Average duration at which a command delays other clients. BullMQ's take under 0.2 ms."""
 
 HALF = 0.5
-"""CPU share below which the server is not what limits the workers."""
+"""CPU usage below which the server is not the bottleneck."""
 
 BUSY = 0.1
 """Share of a core below which nothing is worth tuning."""
@@ -34,7 +34,7 @@ SCRIPTS_A_JOB = 10
 
 
 class Tip(Struct, frozen=True):
-    """Something to tune."""
+    """A tuning recommendation."""
 
     about: str
     """The ID of a `verify` check, or the name of a resource."""
@@ -141,7 +141,7 @@ def _sockets(facts: ServerFacts, load: Workload) -> Iterator[Tip]:
     used = load.processor or 0.0
     if used < 3 * BUSY or load.system < used / 2 or info.get("io_threads_active") == "1":
         return
-    if servers.is_dragonfly(info):  # which has no io-threads
+    if servers.is_dragonfly(info):  # Dragonfly has no io-threads setting.
         return
     do = restarting(
         facts,

@@ -12,14 +12,14 @@ HOUR = 3600
 
 
 SCRIPTS = frozenset({"eval", "evalsha", "fcall"})
-"""Commands that run scripts, and with them nearly all that BullMQ does."""
+"""Commands that run Lua scripts, which BullMQ uses for almost everything."""
 
 LEAST_RISE = 0.1
 """Share of added jobs that must remain unfinished to count as a growing backlog."""
 
 
 class QueueSize(Struct, frozen=True):
-    """The jobs of a queue at one moment."""
+    """A snapshot of a queue's job counts."""
 
     counter: int
     """BullMQ's id counter: the number of jobs ever added, including those with custom ids."""
@@ -30,7 +30,7 @@ class QueueSize(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """A server at one moment."""
+    """A snapshot of a server's statistics and queue sizes."""
 
     at: float
     """Monotonic time in seconds."""
@@ -39,7 +39,7 @@ class Sample(Struct, frozen=True):
 
 
 class CommandUse(Struct, frozen=True):
-    """How a command was used between the samples."""
+    """Usage statistics for one command between two samples."""
 
     name: str
     calls: int
@@ -53,7 +53,7 @@ class CommandUse(Struct, frozen=True):
 
 
 class Workload(Struct, frozen=True):
-    """What a server did between two samples; rates are per second."""
+    """A server's activity between two samples. Rates are per second."""
 
     seconds: float
     queues: int
@@ -67,7 +67,7 @@ class Workload(Struct, frozen=True):
     """Growth in the number of retained completed and failed jobs."""
     commands: float
     processor: float | None
-    """Share of a core that the thread which runs commands used; None: the server does not say."""
+    """Fraction of a core used by the main thread, or None if not reported."""
     system: float
     """The part of `processor` spent in the kernel, mostly on network I/O with clients."""
     lasting: float | None
@@ -83,7 +83,7 @@ class Workload(Struct, frozen=True):
 
     @property
     def in_scripts(self) -> float:
-        """Share of the time in which a script ran, and nothing else could; 0: not known."""
+        """Fraction of the time that scripts blocked the server, or 0 if unknown."""
         if self.counts_waiting:
             return 0.0
         spent = sum(command.microseconds for command in self.mix if command.name in SCRIPTS)
@@ -91,12 +91,12 @@ class Workload(Struct, frozen=True):
 
     @property
     def falls_behind(self) -> bool:
-        """Whether a backlog grows."""
+        """Whether jobs are being added significantly faster than they finish."""
         return self.added - self.finished > max(1.0, LEAST_RISE * self.added)
 
 
 def between(first: Sample, last: Sample) -> Workload:
-    """Return what a server did between two samples."""
+    """Compute a server's workload from two samples."""
     seconds = max(last.at - first.at, 0.001)
     pairs = [(first.queues[queue], now) for queue, now in last.queues.items()]
     added = sum(max(0, now.counter - before.counter) for before, now in pairs)
@@ -132,7 +132,7 @@ def between(first: Sample, last: Sample) -> Workload:
 def _figure(info: Mapping[str, str], name: str) -> float:
     value = info.get(name, "0")
     if name.startswith("used_cpu_") and servers.is_dragonfly(info):
-        # It prints seconds and microseconds without padding: 0.50310 is 0.050310 s.
+        # Dragonfly does not zero-pad the microseconds, so 0.50310 means 0.050310s.
         seconds, _point, microseconds = value.partition(".")
         value = f"{seconds}.{microseconds:0>6}"
     try:
@@ -144,13 +144,16 @@ def _figure(info: Mapping[str, str], name: str) -> float:
 def _processor_fields(info: Mapping[str, str]) -> tuple[str, str]:
     """Return the INFO fields for user and system CPU time: the main thread's, if available."""
     main_thread = ("used_cpu_user_main_thread", "used_cpu_sys_main_thread")
-    # Dragonfly reports as its main thread whichever one answers.
+    # Dragonfly reports whichever thread handles the request as its main thread.
     has_main_thread = main_thread[0] in info and not servers.is_dragonfly(info)
     return main_thread if has_main_thread else ("used_cpu_user", "used_cpu_sys")
 
 
 def _since_start(info: Mapping[str, str], user: str, system: str) -> float | None:
-    """Return the share of a core since the start; loading counts, so not for the first hour."""
+    """Return the average CPU usage since startup.
+
+    Return None during the first hour, when loading the data would skew the average.
+    """
     uptime = _figure(info, "uptime_in_seconds")
     return (_figure(info, user) + _figure(info, system)) / uptime if uptime >= HOUR else None
 

@@ -1,1 +1,1 @@
-"""`doctor`: what is wrong with a deployment, why, and what mends it."""
+"""The `doctor` command: diagnose a deployment's problems and suggest fixes."""

@@ -1,4 +1,4 @@
-"""The diagnosis `archive`: the backup is not current or not restorable, or holds lost jobs."""
+"""Diagnose a backup that is out of date, cannot be restored, or contains lost jobs."""
 
 import dataclasses
 from collections.abc import Sequence
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 NO_BACKUP = "there is no backup from which deleted jobs could be restored"
 
 SHOWN_LOSSES = 3
-"""The finding describes this many of the newest losses; `restore` lists all."""
+"""Maximum number of recent losses to describe. `restore` lists all of them."""
 
 
 def with_archive(
@@ -52,8 +52,8 @@ def with_archive(
 ) -> Diagnoses:
     """Add the backup's status to the diagnoses.
 
-    The store is `store`, or else the one that `up` uses. Without either, only INFO is checked.
-    `repeats` is true in a round of `watch`, whose cost must be bounded.
+    The backup location is `store`, falling back to the local server's. If neither is set, only INFO
+    is checked. `repeats` is true for periodic `watch` checks, whose cost must be bounded.
     """
     up = None if store else server.running
     address = store or (up.archive if up else "")
@@ -73,9 +73,9 @@ def with_deployed_archive(
     archiver: Manifest | None,
     stateful_set: Manifest | None = None,
 ) -> Diagnoses:
-    """Add what `archive status` finds in `archiver`, the pod that backs up a deployment.
+    """Add the findings from running `archive status` in the deployment's backup pod.
 
-    `stateful_set` is the live one. It shows which tool deploys a change to the spec.
+    `stateful_set` is the live StatefulSet, used to detect which tool deploys configuration changes.
     """
     from sturdis.access.kubernetes.troubles import container_statuses
     from sturdis.data.archive import deployed
@@ -84,7 +84,7 @@ def with_deployed_archive(
         deploy = _how_to_deploy(cluster.commands, stateful_set)
         return found.plus(notes=[f"{NO_BACKUP}. To start one, {archive_advice(spec)}\n{deploy}"])
     if not archiver or not any(state.get("ready") for state in container_statuses(archiver)):
-        return found  # that is the finding `pod.archiver`
+        return found  # Reported separately as `pod.archiver`.
     try:
         result = deployed.status(cluster, archiver)
     except SturdisError as error:
@@ -95,7 +95,10 @@ def with_deployed_archive(
 
 
 def _how_to_deploy(commands: Commands, stateful_set: Manifest | None) -> str:
-    """Return the step that deploys a changed spec. `apply` refuses what another tool manages."""
+    """Return instructions for deploying a config change.
+
+    `apply` cannot be used on a deployment that another tool manages.
+    """
     from sturdis.access.kubernetes import owners
 
     # `render --env` would change which environment the Application deploys.
@@ -118,9 +121,9 @@ def _with_store(
         result = backup.status(server, use="routine" if repeats else "check")
     except ArchiveError as error:
         if error.code == "archive.key":
-            raise  # nothing is known of the archive
+            raise  # The backup's state is unknown.
         if error.code == "archive.store" and is_bucket(address):
-            raise  # this shell may lack the archiver's credentials
+            raise  # This shell may lack the backup process's credentials.
         fault = Fault("unknown", f"{error.what}: {error.why}")
         return diagnoses.plus(_not_current([fault], Advice.of(address, server)))
     losses = [loss for loss in result.losses if not _is_excused(loss, expected)]
@@ -154,14 +157,14 @@ def with_status(found: Diagnoses, result: Status) -> Diagnoses:
 
 def _with_info(diagnoses: Diagnoses, server: Reached, *, repeats: bool) -> Diagnoses:
     advice = Advice.of("STORE", server)
-    if server.kind == "cluster":  # only exports can back it up, and INFO does not show them
+    if server.kind == "cluster":  # Clusters use export mode, which INFO cannot show.
         return diagnoses.plus(notes=[_no_backup(server, advice)])
     with Link(server.address) as link:
         problems = _check_server(link)
         if problems:
             faults = [Fault("behind", problem) for problem in problems]
             return diagnoses.plus(_not_current(faults, advice))
-        if repeats:  # `watch` has no use for notes
+        if repeats:  # `watch` ignores notes.
             return diagnoses
         if problems is None and not status.count_archivers(link):
             return diagnoses.plus(notes=[_no_backup(server, advice)])
@@ -209,7 +212,7 @@ def _lost(losses: Sequence[Loss], advice: Advice) -> Diagnosis:
 
 
 def _after_eviction(lost: Diagnosis, others: Sequence[Diagnosis]) -> Diagnosis:
-    """Put the fix of an ongoing eviction first, since it would delete the restored jobs again."""
+    """Advise stopping any ongoing eviction first, since it would delete the restored jobs."""
     evictions = (other for other in others if other.id == "keys.evicted" and other.is_wrong_now)
     if (eviction := next(evictions, None)) is None:
         return lost
@@ -243,7 +246,7 @@ def _with_unseen(diagnoses: Diagnoses, reason: str) -> Diagnoses:
 
 
 def _check_server(link: Link) -> tuple[str, ...] | None:
-    """Return the problems that INFO shows; None if no archiver follows the server."""
+    """Return the backup problems visible in INFO, or None if no backup is connected."""
     info = client.info(link, "replication")
     if isinstance(info, Unseen) or not replies.archivers(info):
         return None
@@ -253,7 +256,7 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
     seconds = status.STORED_WITHIN
     stored = status.await_stored(link, end, seconds)
     if stored is not None and stored < end and _is_heard_from(link):
-        # The archiver's upload interval is recorded only in its store, so allow for the longest.
+        # The upload interval is recorded only at the backup location, so assume the maximum.
         stored = status.await_stored(link, end, status.LONGEST_EVERY)
         seconds += status.LONGEST_EVERY
     if stored is None or stored >= end:
@@ -262,7 +265,7 @@ def _check_server(link: Link) -> tuple[str, ...] | None:
 
 
 def _is_heard_from(link: Link) -> bool:
-    """Return whether an archiver still sends acknowledgements, which it does every second."""
+    """Return whether a backup process is still sending its once-per-second acknowledgements."""
     info = client.info(link, "replication")
     archivers = () if isinstance(info, Unseen) else replies.archivers(info)
     return any(replies.number(archiver, "lag") < status.STORED_WITHIN - 1 for archiver in archivers)

@@ -1,7 +1,7 @@
 """The catalog of findings: each id that `doctor` or `watch` can report, with its traits.
 
-A rule decides whether a finding holds, and words it. Everything else that depends on the id, such
-as its rank or what counts as its cure, follows from the traits that are declared here.
+Rules decide whether a finding applies and write its message. All other behavior that depends on the
+ID, such as ranking and when the finding counts as resolved, derives from the traits declared here.
 """
 
 from collections.abc import Mapping
@@ -12,9 +12,9 @@ class Trait(Enum):
     """A property of a finding that ranking, suppression or `watch` depends on."""
 
     RISK = auto()
-    """The finding warns of future harm. It counts as a current problem only if critical."""
+    """The finding warns of a future problem. It counts as current only if critical."""
     SETTING = auto()
-    """The finding is about configuration. `watch` treats only these as standing risks."""
+    """The finding is about a setting. `watch` treats only these as configuration warnings."""
     LOST_JOBS = auto()
     """The finding shows that the server has lost jobs."""
     STOPS_WRITES = auto()
@@ -22,21 +22,21 @@ class Trait(Enum):
     BLAMES_WORKERS = auto()
     """Suppressed while the server refuses writes, since the workers are not at fault."""
     ONLY_DELAYS = auto()
-    """The queue has workers, and the only harm is that jobs wait."""
+    """The queue has workers, and the only impact is that jobs are delayed."""
     EXPLAINS_FAILURES = auto()
     """The finding says why jobs fail, so the generic `jobs.failed` is not added."""
     FAILS_JOBS = auto()
-    """For `watch`, the finding is about the symptom that jobs fail."""
+    """`watch` groups the finding under the symptom of failing jobs."""
     HOLDS_JOBS = auto()
-    """For `watch`, the finding is about the symptom that jobs wait."""
+    """`watch` groups the finding under the symptom of waiting jobs."""
     NO_FETCH = auto()
-    """No job is fetched. That is the same symptom, and only a fetched job shows its cure."""
+    """No jobs are being fetched. Like `HOLDS_JOBS`, but resolved only by a fetched job."""
     NEEDS_ALL_QUEUES = auto()
     """A server-wide finding that can only be ruled out by reading all queues."""
     NEEDS_ALL_KEYS = auto()
     """Only a scan of all keys can rule the finding out, not a sample."""
     NEEDS_WHOLE_LISTS = auto()
-    """Only reading the queue's lists to their ends can rule the finding out."""
+    """The finding can only be ruled out by reading the queue's lists in full."""
 
 
 class Entry:
@@ -158,7 +158,7 @@ _OF_QUEUE_CHECK = {
     "schedulers.duplicate": Entry(),
     "schedulers.overdue": Entry(),
 }
-"""The inconsistent keys that `queues check` finds too."""
+"""Key inconsistencies that `queues check` also reports."""
 
 _OF_VERIFY = {
     "bullmq.events": Entry(Trait.SETTING, formerly="events.large"),
@@ -229,7 +229,7 @@ _OF_WATCH = {
 REPORTED_BY_DOCTOR: Mapping[str, Entry] = {**_OF_DOCTOR, **_OF_QUEUE_CHECK, **_OF_VERIFY}
 
 CATALOG: Mapping[str, Entry] = {**REPORTED_BY_DOCTOR, **_OF_WATCH}
-"""Every finding by its id, except those of logs, which `logs/table/` declares."""
+"""All findings by ID, except log findings, which are declared in `logs/table/`."""
 
 
 def ids_with(trait: Trait) -> frozenset[str]:

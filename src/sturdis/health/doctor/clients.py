@@ -1,4 +1,4 @@
-"""Identifies an application's Redis client, so that advice names only options that it has."""
+"""Detect an application's Redis client, so that advice only mentions supported options."""
 
 import tomllib
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ from sturdis.health.doctor.logs.kinds import Remedy
 
 UNKNOWN = "unknown"
 OTHER = "other"
-"""A client that is known to be none of those below."""
+"""A client library other than the ones listed below."""
 
 FALLBACKS: Mapping[str, tuple[str, ...]] = {
     "n8n": ("node",),
@@ -29,7 +29,7 @@ FALLBACKS: Mapping[str, tuple[str, ...]] = {
     OTHER: (),
     UNKNOWN: ("ioredis", "node"),
 }
-"""For each client, whose wording to use when `options.toml` has none for that client."""
+"""The clients to fall back to when `options.toml` has no advice for a given client."""
 
 _SIGNS = {
     "n8n": (
@@ -64,7 +64,7 @@ def options() -> Mapping[str, Option]:
 
 
 def named_in(text: bytes) -> set[str]:
-    """Return the clients of which a lower-case text has signs."""
+    """Return the clients whose markers appear in the lowercase `text`."""
     text = text.replace(b"\\", b"/")
     return {client for client, signs in _SIGNS.items() if any(sign in text for sign in signs)}
 
@@ -72,7 +72,7 @@ def named_in(text: bytes) -> set[str]:
 def choose(*sources: set[str]) -> str:
     """Pick the client from the first non-empty set of candidates; `UNKNOWN` if ambiguous."""
     candidates = next(filter(None, sources), set())
-    # Each is built on the next, and the outermost is configured.
+    # Each library wraps the next, and users configure the outermost one.
     layers = ("n8n", "bull", "ioredis")
     if candidates and candidates <= {*layers}:
         return next(client for client in layers if any(client in source for source in sources))
@@ -88,7 +88,7 @@ def of_connections(connections: Sequence[Client]) -> str:
 def _of_connection(connection: Client) -> str:
     if name := connection.library.partition("(")[0]:  # a framework may append a tag
         return min(named_in(f"{name.lower()}/".encode()), default=OTHER)
-    # The releases of ioredis that report no name speak only RESP2.
+    # ioredis versions that do not report a name only support RESP2.
     return OTHER if connection.is_anonymous_resp3 else UNKNOWN
 
 
@@ -97,7 +97,7 @@ class Library(NamedTuple):
 
     client: str = UNKNOWN
     may_be_n8n: bool = False
-    """Whether the queue has the library and name of n8n's, whose users can only set variables."""
+    """Whether this looks like an n8n queue, configurable only by environment variables."""
 
     @property
     def is_node_bullmq(self) -> bool:
@@ -106,11 +106,11 @@ class Library(NamedTuple):
 
     @property
     def may_be_ioredis(self) -> bool:
-        """Whether nothing rules out ioredis."""
+        """Whether the client could be ioredis."""
         return "ioredis" in (self.client, *FALLBACKS[self.client])
 
     def steps(self, *remedies: Remedy) -> list[str]:
-        """Return the steps of some remedies, each with the options of this client."""
+        """Return the steps for the given fixes, using this client's options."""
         steps = []
         for remedy in remedies:
             steps.append(remedy.do)
@@ -120,11 +120,11 @@ class Library(NamedTuple):
         return list(dict.fromkeys(filter(None, steps)))
 
     def change(self, *names: str) -> str:
-        """Return the advice for some options of `options.toml`."""
+        """Return the advice for the named options in `options.toml`."""
         return advice.steps(*self.steps(Remedy(options=names)))
 
     def advice(self, causes: Sequence[Remedy], *then: str) -> str:
-        """Return the fix for the first cause that has one, further steps, and the other fixes."""
+        """Return the first available fix, then the extra steps, then the remaining fixes."""
         fix = next(filter(None, map(self.steps, causes)), [])
         first = dict.fromkeys((*fix, *then))
         others = [step for step in self.steps(*causes) if step not in first]

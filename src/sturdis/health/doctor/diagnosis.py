@@ -1,4 +1,4 @@
-"""The result of `doctor`: current problems, then standing risks, then errors that are over."""
+"""The results of `doctor`: current problems, configuration warnings and past errors."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -24,12 +24,12 @@ RANKS = tuple(Severity)
 FORMER_IDS: Mapping[str, tuple[str, ...]] = {
     name: entry.former_ids for name, entry in CATALOG.items() if entry.former_ids
 }
-"""The ids that earlier releases reported a problem under, by its id today."""
+"""Maps each current finding ID to its IDs in earlier versions."""
 
 RISKS = ids_with(Trait.RISK)
 
 OTHER = "other"
-"""The id by which `--ignore` matches an `Unseen` (a check that could not be made) without ids."""
+"""The ID that `--ignore` uses for an unavailable check that has no ID of its own."""
 
 OUTCOMES_UNKNOWN = "could not check whether jobs failed in"
 """Text that identifies the note on queues that may not keep their failed jobs. Healthy queues
@@ -39,38 +39,38 @@ OTHER_ERRORS = "logs.other"
 """The id of the entry in `Diagnoses.unseen` for logged errors that are not about Redis."""
 
 UNKNOWN_ERRORS = "logs.unknown"
-"""The same for logged errors of Redis or its clients that no rule knows."""
+"""The ID for logged Redis or client errors that do not match any rule."""
 
 HIDES_TROUBLE = frozenset(
     {"activity", "connection", "masters", "queues", "queues.all", "server", UNKNOWN_ERRORS}
 )
-"""The ids of the gaps behind which jobs may be stuck."""
+"""IDs of the checks that are required to rule out stuck jobs."""
 
 POSSIBLE = "Possible cause"
-"""Begins the part of `Diagnosis.why` that lists causes which the evidence cannot tell apart."""
+"""Label in `Diagnosis.why` that introduces equally plausible causes."""
 
 LESS_LIKELY = "Less likely causes:"
-"""The line of `Diagnosis.why` after which the causes follow that the evidence does not favor."""
+"""Heading in `Diagnosis.why` that introduces the less likely causes."""
 
 OTHERWISE = "If that does not help:"
-"""The line of `Diagnosis.do` after which the steps for the other causes follow."""
+"""Heading in `Diagnosis.do` that introduces the fixes for the other causes."""
 
 
 class BackedUpLoss(Struct, frozen=True):
-    """What `watch` needs to tell a loss in the backup from those that it has seen itself."""
+    """A loss recorded in the backup, which `watch` matches against the losses it observed."""
 
     subject: str
     at: float
     places: tuple[str, ...]
-    """Its queues, as in `Diagnosis.place`; an empty name stands for the server."""
+    """The affected queues, named as in `Diagnosis.place`. An empty name means the server."""
     kind: str = ""
     """What deleted the jobs, such as `flush`; empty if unknown."""
     jobs: int | None = None
-    """None if they were not counted."""
+    """The number of lost jobs, or None if unknown."""
 
 
 class Diagnosis(Struct, frozen=True):
-    """One problem."""
+    """A diagnosed problem, with its evidence, cause and fix."""
 
     id: str
     """Listed in docs/findings.md. A check of `verify` for the same problem has the same id."""
@@ -93,25 +93,25 @@ class Diagnosis(Struct, frozen=True):
     db: int | None = None
     """The queue's database number; None for the target's own database."""
     now: bool | None = None
-    """Overrides `is_wrong_now`; None: severity and id decide."""
+    """Overrides `is_wrong_now`. If None, it is derived from the severity and ID."""
     kind: str = ""
     """The problem's name in `queues check`; empty if that command does not find it."""
     subjects: tuple[str, ...] = ()
     """The affected parts of the queue, such as `job digest`. `watch` reports each new one."""
     job_names: tuple[str, ...] = ()
-    """The exact names of the jobs that fail; empty: they may have any name."""
+    """The exact names of the failing jobs, or empty if any job may be affected."""
     is_over: bool = False
     """Whether evidence shows that the problem has ended. It then ranks below all others."""
     faults: tuple[str, ...] = ()
-    """The codes of what is wrong with the backup."""
+    """Codes for the problems found in the backup."""
     losses: tuple[BackedUpLoss, ...] = ()
-    """The losses that the backup holds; each is also one of the `subjects`."""
+    """The losses recorded in the backup. Each also appears in `subjects`."""
     caused_by: str = ""
-    """The id of another finding that probably causes this one; empty if the rule knows none."""
+    """The ID of the finding that probably causes this one, or empty if none is known."""
 
     @property
     def is_wrong_now(self) -> bool:
-        """Whether jobs are stopped, harmed or gone; False for a standing risk or a past error."""
+        """Whether jobs are currently stuck, failing or lost. False for risks and past errors."""
         if self.is_over:
             return False
         if self.now is not None:
@@ -131,7 +131,7 @@ class Diagnosis(Struct, frozen=True):
         if not has_others:
             return self
         fix = self.do.partition(f"\n{OTHERWISE}\n")[0]
-        # The restore follows the last step that may empty the server.
+        # Keep all steps if one may empty the server, because the restore step comes last.
         return replace(self, why=why, do=self.do if MAY_EMPTY in fix else fix)
 
     @property
@@ -162,7 +162,7 @@ class LoggedError(Struct, frozen=True):
     signature: str
     count: int
     first: str
-    """The position of the earliest, such as `line 7 of worker.log`."""
+    """The location of the first occurrence, such as `line 7 of worker.log`."""
     last: str
 
 
@@ -182,16 +182,16 @@ class QueueState(Struct, frozen=True):
 
 
 class Concern(Struct, frozen=True):
-    """A sign of a problem that is too weak for a finding. A note or a fact has the details."""
+    """A possible problem with too little evidence for a finding. See the notes and facts."""
 
     place: str
     """As in `Diagnosis.place`; empty for the server."""
     status: str
-    """For a queue, a word or two for the table. For the server, a clause for the first line."""
+    """A short table label for a queue, or a clause in the summary line for the server."""
 
 
 class Moment(Struct, frozen=True):
-    """An entry of the timeline."""
+    """An event on the report's timeline."""
 
     at: float
     """Seconds since the epoch."""
@@ -215,20 +215,20 @@ class Diagnoses(Struct, frozen=True):
     coverage: Coverage | None = None
     """How complete the search for queues was; None if no server was examined."""
     accepted: Sequence[Diagnosis] = ()
-    """The problems that the user has accepted. They are not in `found`, and set no status."""
+    """Problems that match an ignore rule. They are excluded from `found` and the exit code."""
     accepted_unseen: Sequence[Unseen] = ()
     """The checks that could not be made and match an ignore rule. They are not in `unseen`."""
     next_steps: Sequence[str] = ()
-    """What to try if jobs are stuck although nothing is wrong now."""
+    """Steps to try if jobs are stuck even though no active problem was found."""
     queues: Sequence[Queue] = ()
     """The queues that were read."""
     other_errors: Sequence[LoggedError] = ()
     """The most frequent errors in the logs that are not about Redis."""
     facts: Sequence[tuple[str, str]] = ()
-    """What is unusual, whatever its cause: each a place as in `Diagnosis.place`, and a text."""
+    """Unusual observations as (queue, text) pairs. Queues are named as in `Diagnosis.place`."""
     commands: Commands = PLAIN
     doubtful: Sequence[str] = ()
-    """The queues whose jobs wait behind active ones that may hang, or may have no worker."""
+    """Queues with jobs waiting behind active jobs that may be hung or have no worker."""
     last_completion: float | None = None
     """Seconds since a job of any queue completed; None if none was seen."""
     states: Sequence[QueueState] = ()
@@ -243,12 +243,12 @@ class Diagnoses(Struct, frozen=True):
     """What the backup process did after the last restarts of the server."""
 
     def plus(self, *diagnoses: Diagnosis, notes: Iterable[str] = ()) -> "Diagnoses":
-        """Return a copy with further problems, each at its rank, and further notes."""
+        """Return a copy with additional diagnoses, sorted by rank, and additional notes."""
         return replace(self, found=ranked([*self.found, *diagnoses]), notes=(*self.notes, *notes))
 
     @property
     def jobs_now(self) -> str:
-        """`trouble` if something is wrong now, `ok` if that is ruled out, else `unknown`."""
+        """`trouble` if there is an active problem, `ok` if there is none, otherwise `unknown`."""
         if self.is_wrong_now:
             return "trouble"
         is_hidden = any(HIDES_TROUBLE.intersection(gap.ids) for gap in self.unseen)
@@ -256,7 +256,7 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def is_wrong_now(self) -> bool:
-        """Whether a problem that is not accepted stops jobs, or has deleted some."""
+        """Whether any problem that is not ignored is blocking jobs or has deleted jobs."""
         return any(diagnosis.is_wrong_now for diagnosis in self.found)
 
     @property
@@ -268,7 +268,7 @@ class Diagnoses(Struct, frozen=True):
 
     @property
     def verdict(self) -> str:
-        """`wrong`, `unknown` or `well`, as the exit status says."""
+        """`wrong`, `unknown` or `well`, matching the exit code."""
         return {errors.CHECK_FAILED: "wrong", errors.UNDETERMINED: "unknown"}.get(
             self.exit_status, "well"
         )
@@ -308,7 +308,7 @@ def ids_of(unseen: Unseen) -> tuple[str, ...]:
 def accept(result: Diagnoses, rules: Rules) -> Diagnoses:
     """Move the findings and gaps that match ignore rules to `accepted` and `accepted_unseen`.
 
-    A gap with several ids stays in `unseen` with those that no rule matches.
+    An unavailable check with several IDs stays in `unseen` with only its unmatched IDs.
     """
     remaining, accepted = [], list(result.accepted)
     for diagnosis in result.found:

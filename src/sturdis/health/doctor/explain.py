@@ -1,4 +1,4 @@
-"""Writes what doctor saw and decided to the debug log.
+"""Debug logging of the inputs and results of `doctor`.
 
 The text of a finding can quote a job's error, so only ids and numbers are logged.
 """

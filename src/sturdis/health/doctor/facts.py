@@ -1,4 +1,4 @@
-"""The facts that `doctor` judges: a deployment's objects, node and volume, and its server."""
+"""The data that `doctor` evaluates: Kubernetes objects, node, volume and server state."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -50,13 +50,13 @@ class Client(Struct, frozen=True):
     age: int | None = None
     """Seconds since it was opened; None if unknown."""
     queued: int = 0
-    """Bytes of commands that it has sent, and that the server has not yet run."""
+    """Bytes of commands received from the client but not yet executed."""
     is_anonymous_resp3: bool = False
-    """Whether it uses RESP3 and reported no library to a server that would have recorded one."""
+    """Whether the client uses RESP3 and sent no library name, though the server supports it."""
 
     @property
     def blocks(self) -> bool:
-        """Whether it waits in a blocking command."""
+        """Whether the client is waiting in a blocking command."""
         return "b" in self.flags
 
     @property
@@ -71,16 +71,16 @@ class Client(Struct, frozen=True):
 
     @property
     def host(self) -> str:
-        """Its address without the port."""
+        """The client's address without the port."""
         return self.address.rpartition(":")[0]
 
 
 class Reconnect(Struct, frozen=True):
-    """A worker's blocking connection whose predecessor was closed during its first read."""
+    """A worker's blocking connection that was reopened after closing during its first read."""
 
     client: Client
     seconds: float
-    """Time from the opening of the old connection to that of the new one."""
+    """Seconds between opening the old connection and opening the new one."""
 
 
 class Departure(Struct, frozen=True):
@@ -88,12 +88,12 @@ class Departure(Struct, frozen=True):
 
     client: Client
     opened: float
-    """Seconds before the end of the sample, as is `closed`."""
+    """When it was opened. This and `closed` are in seconds before the end of the sample."""
     closed: float
 
 
 class QueueSample(QueueSnapshot, frozen=True):
-    """A queue's snapshot plus checks of a sample of its jobs. The sets of ids are partial."""
+    """A queue snapshot with the results of spot checks on its jobs. The ID sets are partial."""
 
     highest: int = 0
     """The highest auto-generated id among the sampled jobs."""
@@ -117,19 +117,20 @@ class QueueSample(QueueSnapshot, frozen=True):
 
     @property
     def is_worked_on(self) -> bool:
-        """Whether a worker is processing one of its jobs, or may be."""
+        """Whether a worker may be processing one of the queue's jobs."""
         if self.active is None:
             return self.counts.get("active", 0) > 0
         return bool(self.active - self.unlocked)
 
 
 OVERDUE_SECONDS = 5
-"""How long a delayed job may be overdue before it counts as waiting: an idle worker fetches it at
-once."""
+"""How long a delayed job may be overdue before it counts as waiting.
+
+An idle worker would fetch it immediately."""
 
 
 SETTLE_SECONDS = 10
-"""A queue that has stopped or grown for less than this may only have a restart or a burst."""
+"""A stall or backlog shorter than this may just be a worker restart or a burst of jobs."""
 
 SERVED_SECONDS = 600
 """If a job ran within this time, missing workers may just be restarting."""
@@ -139,7 +140,7 @@ BACKLOG_JOBS = 20
 
 
 class Standstill(Struct, frozen=True):
-    """Ages and TTLs, in seconds, that help explain why no job of a queue is fetched."""
+    """Ages and TTLs, in seconds, that help explain why a queue's jobs are not being fetched."""
 
     waited: float = 0.0
     """Age of the job that is next in line."""
@@ -166,7 +167,7 @@ class Failures(Struct, frozen=True):
 
 
 class Published(Struct, frozen=True):
-    """How the jobs of a queue of Bull ended while `doctor` listened to its channels."""
+    """Job outcomes that a Bull queue published while `doctor` was subscribed."""
 
     seconds: float
     completed: int
@@ -200,9 +201,9 @@ class QueueSamples(Struct, frozen=True):
     published: Published | None = None
     twins: Twins = Twins()
     largest: tuple[int, str, str] | None = None
-    """The size in bytes, the name and the job of the largest field of a few jobs."""
+    """The largest field among a few sampled jobs, as (bytes, field name, job)."""
     schedulers: Sequence[tuple[Scheduler, str]] = ()
-    """The schedulers that are due next, each with the beginning of its jobs' ids."""
+    """The schedulers that are due next, each with its job ID prefix."""
     is_watched: bool = False
     """Whether `watch` took the samples. It knows which jobs an incident affects, so it suggests
     the commands that retry or promote them."""
@@ -224,7 +225,7 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def is_at_concurrency(self) -> bool:
-        """Whether as many jobs were active as the global concurrency allows."""
+        """Whether the number of active jobs reached the global concurrency limit."""
         limit = self.history.limits.concurrency if self.history else 0
         return (
             0 < limit <= max(sample.counts.get("active", 0) for sample in (self.before, self.after))
@@ -232,7 +233,7 @@ class QueueSamples(Struct, frozen=True):
 
     @property
     def stands_still(self) -> bool:
-        """Whether jobs were waiting all the time and none was fetched, for whatever reason.
+        """Whether jobs were waiting throughout the sample and none was fetched.
 
         An idle worker fetches the next job within milliseconds.
         """
@@ -258,7 +259,7 @@ class QueueSamples(Struct, frozen=True):
     @property
     def has_lost_its_mark(self) -> bool:
         """Whether the `stalled-check` key, which workers renew, was missing at every read."""
-        # A single miss may be a renewal.
+        # The key may be briefly missing between renewals.
         key_existed = (
             self.before.is_checked,
             self.after.is_checked,
@@ -306,12 +307,12 @@ class DiskSample(Struct, frozen=True):
     """The state of the append-only file at one moment."""
 
     at: float
-    """Seconds, by the monotonic clock."""
+    """Monotonic time in seconds."""
     turns: int | None
     """How often the fsync thread has gone to sleep, which rises with each fsync. Read just before
     the other fields; None if the process is not visible."""
     size: int
-    """Bytes of the file."""
+    """File size in bytes."""
     is_syncing: bool
     """Whether an fsync is running."""
 
@@ -341,7 +342,7 @@ class SlowCommand(Struct, frozen=True):
     age: float
     seconds: float
     command: str
-    """In lower case."""
+    """The command name in lowercase."""
     key: str
     """Its first key; empty if it has none."""
     host: str
@@ -359,7 +360,7 @@ class Load(Struct, frozen=True):
 
 
 class ServerActivity(Struct, frozen=True, dict=True):
-    """What happened in a server between two samples."""
+    """A server's activity between two samples."""
 
     seconds: float
     """Time between the samples."""
@@ -390,16 +391,16 @@ class ServerActivity(Struct, frozen=True, dict=True):
     """CPU and command statistics; None if not measured."""
     departures: Sequence[Departure] = ()
     repeats: bool = False
-    """Whether this is a check of `watch`, which records the past instead of inferring it."""
+    """Whether this is a periodic `watch` check, which records history instead of inferring it."""
 
     @property
     def seen_queues(self) -> Sequence[QueueSamples]:
-        """The queues; none if they could not be read."""
+        """The sampled queues, or empty if they could not be read."""
         return () if isinstance(self.queues, Unseen) else self.queues
 
     @property
     def seen_clients(self) -> Sequence[Client]:
-        """The connections; none if they could not be listed."""
+        """The client connections, or empty if they could not be listed."""
         return () if isinstance(self.clients, Unseen) else self.clients
 
     @cached_property
@@ -411,7 +412,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
         return by_name
 
     def workers_of(self, queue: Queue) -> list[Client]:
-        """Return the connections of the workers of a queue."""
+        """Return a queue's worker connections."""
         named = [] if queue in self.only_named else self._named_in_database(queue)
         # A Python worker gives its name to all its connections. Only the blocking one counts,
         # whose last command is CLIENT SETNAME until the worker first waits for a job.
@@ -432,10 +433,10 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def only_named(self) -> frozenset[Queue]:
-        """The queues of Bull that have connections with their name, but no sign of a worker.
+        """Bull queues that have named connections but no sign of a worker.
 
-        Late releases of Bull 3 name every connection, also those of producers. Earlier ones leave
-        the connection that fetches unnamed.
+        Later versions of Bull 3 name every connection, including producer connections. Earlier
+        versions leave the fetching connection unnamed.
         """
         if any(client.has_fetched for client in self.workers.get("", ())):
             return frozenset()
@@ -452,7 +453,7 @@ class ServerActivity(Struct, frozen=True, dict=True):
         return frozenset(without_worker)
 
     def named_for(self, queue: Queue) -> list[Client]:
-        """Return the connections that are named for a queue, in whatever database."""
+        """Return the connections named after a queue, in any database."""
         return [client for name in queue.worker_names for client in self.workers.get(name, ())]
 
     @cached_property
@@ -487,12 +488,12 @@ class ServerActivity(Struct, frozen=True, dict=True):
 
     @cached_property
     def nameless_workers(self) -> int:
-        """How many connections wait for jobs as workers do, without the name of a queue."""
+        """The number of connections that block like workers but have no queue name."""
         return sum(client.is_nameless_worker for client in self.seen_clients)
 
     @property
     def fsyncs(self) -> int:
-        """In how many samples an fsync was running."""
+        """The number of samples in which an fsync was in progress."""
         return sum(sample.is_syncing for sample in self.disk_samples)
 
     @cached_property
@@ -501,14 +502,14 @@ class ServerActivity(Struct, frozen=True, dict=True):
         return _script_errors(self.before), _script_errors(self.after)
 
     def risen(self, name: str) -> int:
-        """Return how much a counter of INFO rose; 0 if it is no number, or was reset."""
+        """Return the increase in an INFO counter, or 0 if it is not numeric or was reset."""
         before, after = self.before.get(name, "0"), self.after.get(name, "0")
         if before.isdecimal() and after.isdecimal():
             return max(0, int(after) - int(before))
         return 0
 
     def number(self, name: str) -> int:
-        """Return a number of the second INFO; 0 if it is missing."""
+        """Return a numeric INFO field from the second sample, or 0 if it is missing."""
         return replies.number(self.after, name)
 
 
@@ -533,14 +534,14 @@ NOT_SAMPLED = Unseen("the server's activity was not sampled")
 
 
 class Filesystem(Struct, frozen=True):
-    """The file system that holds the data, in bytes."""
+    """Free and total bytes on the file system that holds the data."""
 
     free: int
     total: int
 
 
 class ContainerFacts(Struct, frozen=True):
-    """Facts that only the server's container shows."""
+    """Facts that can only be collected inside the server's container."""
 
     disk: Filesystem | Unseen
     stale: frozenset[str] | Unseen
@@ -562,11 +563,11 @@ class DeploymentFacts(Struct, frozen=True):
     """Whether the StatefulSet could be looked up; False if it may exist although `state` has
     none."""
     declared: Sequence[Manifest] = ()
-    """Nodes that were declared off: they have the taint out-of-service."""
+    """Nodes that have the out-of-service taint."""
     attached: Sequence[Manifest] | Unseen = ()
     """VolumeAttachments of the claim's volume."""
     answers: bool | Unseen = False
-    """Whether the pod still answers; only asked if its node does not report."""
+    """Whether the pod still responds. Only checked if its node has stopped reporting."""
     server: ServerFacts | Unseen = NO_POD
     inside: ContainerFacts | Unseen = NO_POD
     activity: ServerActivity | Unseen = NOT_SAMPLED
@@ -577,6 +578,6 @@ class DeploymentFacts(Struct, frozen=True):
     stranded: Sequence["DeploymentFacts"] = ()
     """The facts of the deployment's other pods that are on nodes which have stopped reporting."""
     kubelet_error: str = ""
-    """Why the kubelet of a node that still counts as ready does not answer; empty if it does."""
+    """The error from the kubelet of a node still marked ready, or empty if it responds."""
     silent_nodes: Sequence[Manifest] = ()
-    """All nodes of the cluster that do not report."""
+    """All cluster nodes that have stopped reporting."""

@@ -1,6 +1,6 @@
-"""The recent past of a queue, as its events and a few of its jobs record it.
+"""A queue's recent history, built from its events and a sample of its jobs.
 
-Times are ages in seconds by the server's clock; a negative one lies in the future.
+Times are ages in seconds according to the server's clock. Negative ages are in the future.
 """
 
 from collections.abc import Sequence
@@ -38,7 +38,7 @@ class Event(Struct, frozen=True):
 
 
 class Job(Struct, frozen=True):
-    """What a job's hash says about its life. Clients write its times, by their own clocks."""
+    """Lifecycle data from a job's hash. Timestamps come from the clients' clocks."""
 
     id: str
     name: str = ""
@@ -72,7 +72,7 @@ class Job(Struct, frozen=True):
     drops_failure: bool = False
     """Whether its options remove it as soon as it has failed."""
     starts: int = 0
-    """How often a worker has fetched it; 0 before BullMQ 5 and in Bull, which do not count that."""
+    """Number of times the job was fetched. Always 0 in Bull and before BullMQ 5."""
     holder: str = ""
     """Identifies the worker that holds an active job's lock; empty if unknown."""
     custom_backoff: str = ""
@@ -91,12 +91,12 @@ class Job(Struct, frozen=True):
 
     @property
     def is_scheduled(self) -> bool:
-        """Whether a scheduler or repeatable added it."""
+        """Whether the job was added by a job scheduler or as a repeatable job."""
         return is_scheduled(self.id)
 
 
 def is_scheduled(job: str) -> bool:
-    """Return whether an id is that of a scheduler's or repeatable's job."""
+    """Return whether a job ID belongs to a scheduled or repeatable job."""
     return job.startswith(SCHEDULED.decode())
 
 
@@ -119,9 +119,9 @@ class Limits(Struct, frozen=True):
     used: int = 0
     """Jobs that the limiter has counted in its current window."""
     deferred: int = 0
-    """Jobs that the limiter of Bull has moved to `delayed`."""
+    """Number of jobs that Bull's rate limiter has moved to `delayed`."""
     maxed_groups: int = 0
-    """Groups of BullMQ Pro that are marked as being at their concurrency."""
+    """Number of BullMQ Pro groups marked as having reached their concurrency limit."""
 
     @property
     def is_manual(self) -> bool:
@@ -130,12 +130,12 @@ class Limits(Struct, frozen=True):
 
     @property
     def is_reached(self) -> bool:
-        """Whether the rate limit is known to be reached; its key exists from the first job."""
+        """Whether the rate limit is known to be reached. The limiter key alone is not proof."""
         return self.is_manual or (self.rate is not None and self.used >= self.rate[0])
 
 
 class History(Struct, frozen=True):
-    """A queue's newest events, and the jobs at the ends of its states."""
+    """A queue's latest events and a sample of the first and last jobs in each state."""
 
     events: Sequence[Event] = ()
     """The newest events, in chronological order. Empty for Bull, which has no stream."""
@@ -152,28 +152,28 @@ class History(Struct, frozen=True):
     failed: Sequence[Job] = ()
     """Sampled failed jobs, newest first."""
     duplicated: Sequence[Job] = ()
-    """Jobs whose id was added again, to no effect."""
+    """Existing jobs that caused a new job with the same ID to be ignored."""
     limits: Limits = Limits()
     checked: float | None = None
     """Seconds since a worker checked for stalled jobs, by the timestamp that it wrote to
     `stalled-check`; None if that key has expired."""
     has_marker: bool = False
-    """Whether the key exists that wakes workers of BullMQ 5 and later."""
+    """Whether the marker key exists. It wakes workers in BullMQ 5 and later."""
     needs_scheduler: bool = False
     """Whether the queue has the `delay` stream of BullMQ 1, which only a QueueScheduler reads."""
     events_added: int | None = None
-    """Entries that its stream has ever had; None if not read, or the server does not count them."""
+    """Total entries ever added to the stream, or None if not read or not supported."""
     read_ms: int = 0
-    """The server's Unix time from which ages count."""
+    """The server's Unix time in milliseconds, which all ages are relative to."""
     all_events: Sequence[Event] = ()
-    """The whole stream, which is read only if jobs have stalled and `events` is a part of it."""
+    """The full event stream. Only read if jobs have stalled and `events` is incomplete."""
 
     def time_ms(self, event: Event) -> int:
         """Return an event's Unix time in ms, which unlike its age is the same on every read."""
         return self.read_ms - round(1000 * event.age)
 
     def of_kind(self, *kinds: str) -> list[Event]:
-        """Return the events of some kinds, the oldest first."""
+        """Return the events of the given kinds, oldest first."""
         return [event for event in self.events if event.kind in kinds]
 
     @property
@@ -211,7 +211,7 @@ class History(Struct, frozen=True):
 
     @property
     def runs(self) -> list[Run]:
-        """The recent jobs that completed, the newest first. Events also know removed jobs."""
+        """Recently completed attempts, newest first, including removed jobs found in events."""
         runs = {
             job.id: Run(job.finished, job.started - job.finished)
             for job in self.completed
@@ -238,7 +238,7 @@ class History(Struct, frozen=True):
 
     @property
     def stalls(self) -> dict[str, float]:
-        """Seconds since each sampled job last stalled. A job's start stands in for a lost event."""
+        """Seconds since each sampled job last stalled, or since it started if there is no event."""
         ages = {job.id: job.started for job in self.jobs if job.stalls and job.started is not None}
         return ages | {event.job: event.age for event in self.of_kind("stalled")}
 

@@ -26,7 +26,7 @@ from sturdis.model.bullmq.coverage import Coverage
 from sturdis.model.facts import Unseen
 
 AT_ONCE = 16
-"""Masters that are sampled in parallel, since each takes at least 2 s."""
+"""Number of masters to sample in parallel, since each takes at least 2s."""
 
 Result = TypeVar("Result")
 
@@ -34,11 +34,11 @@ Result = TypeVar("Result")
 def observe(
     cluster: Reached, *, has_spec: bool, routine: Routine | None = None
 ) -> tuple[list[RunningServer], dict[str, str]]:
-    """Sample every master; return them, and why each other part of the cluster was not reached.
+    """Sample every master, and return the samples and the reasons for unreachable nodes.
 
     Raises:
-        TargetError: No master answers.
-        AccessError: None accepts the login.
+        TargetError: No master responds.
+        AccessError: No master accepts the credentials.
     """
     from concurrent.futures import ThreadPoolExecutor
 
@@ -88,7 +88,7 @@ def _with_workers(
 
 
 def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str]) -> Diagnoses:
-    """Return the problems of a cluster; each names its master, unless it concerns all."""
+    """Merge per-master results, labeling each node-specific finding with its master."""
     named = [(node_name(node.target), node) for node in nodes]
     shared, per_node = {}, []
     for name, node in named:
@@ -125,7 +125,7 @@ def merge(target: str, nodes: Sequence[Diagnoses], unreached: Mapping[str, str])
 
 
 def _merged_states(states: Iterable[QueueState]) -> list[QueueState]:
-    """Return one row for each queue. Nodes without its keys may know its workers."""
+    """Return one row per queue. A node may list a queue's workers without holding its keys."""
     by_size = sorted(states, key=lambda row: row.waiting + row.active + row.delayed + row.failed)
     return list({state.queue: state for state in by_size}.values())
 
@@ -135,13 +135,13 @@ def mend_each(
 ) -> list[Result]:
     """Call `mend` for every master of a Redis Cluster, or else for the server itself.
 
-    A master that fails does not keep the others from being mended.
+    A failure on one master does not stop the others from being repaired.
 
     Args:
-        server: The target.
-        option: The option of `doctor`, for messages.
-        mend: Mends one server.
-        named_too: Include the node that was named if it is a replica.
+        server: The server or cluster to repair.
+        option: The `doctor` option, used in error messages.
+        mend: Repairs a single server.
+        named_too: Also repair the specified node if it is a replica.
 
     Raises:
         TargetError: `target.cluster`, before any change: not every master can be reached.

@@ -1,4 +1,4 @@
-"""Diagnoses a Sentinel deployment on this machine as a whole, never one member alone."""
+"""Diagnoses all members of a local Sentinel deployment together."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ PUT_BACK = "docs/repair.md#jobs-that-only-a-copy-has"
 
 
 def examine(group: Path) -> Diagnoses:
-    """Return what each server of the deployment in `group` holds, and what is wrong."""
+    """Report each server's data and any problems for the deployment in `group`."""
     contents = [holdings.read(group / name) for name in members.SERVERS]
     notes = members.describe(contents).splitlines()
     unseen = [

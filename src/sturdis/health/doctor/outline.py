@@ -1,4 +1,4 @@
-"""The wording of a change that `doctor` is about to make, without its layout."""
+"""A layout-independent description of a change that `doctor` is about to make."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -6,19 +6,19 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Outline:
-    """What a plan tells the user before it is confirmed."""
+    """The summary of a plan, shown before asking for confirmation."""
 
     title: str
     steps: Sequence[str] = ()
-    """Sentences, in the order in which they are carried out."""
+    """The step descriptions, in execution order."""
     rows: Sequence[tuple[str, str, str]] = ()
-    """The data that is deleted: what it is, which part of it, and its size."""
+    """The data to delete, as (description, portion, size) tuples."""
     evidence: str = ""
     notes: Sequence[str] = ()
     """Warnings and remarks, in the form that `pasteable.advice_lines` describes."""
 
     def __str__(self) -> str:
-        """Return the plan as plain text, as JSON has it."""
+        """Return the plan as plain text, as used in JSON output."""
         return "\n".join(
             (
                 self.title,

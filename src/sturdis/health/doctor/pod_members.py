@@ -1,4 +1,4 @@
-"""What each pod of a Sentinel deployment holds, and the promotion of a chosen one."""
+"""Inspects the pods of a Sentinel deployment and promotes a chosen pod to master."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ SECONDS = 15.0
 
 @dataclass(frozen=True)
 class PodMember:
-    """One pod's server."""
+    """The state of the server in one pod."""
 
     holding: Holding
     role: str = "none"
@@ -85,7 +85,7 @@ def with_members(found: Diagnoses, pods: Mapping[str, PodMember], commands: Comm
 
 
 def promote(cluster: Cluster, spec: Spec, pod: str, *, dry_run: bool = False) -> None:
-    """Let the server of `pod` become master of a deployment that has none.
+    """Promote the server in `pod` when the deployment has no master.
 
     Raises:
         UsageError: There is a master, or the pod has no data that a server can start with.

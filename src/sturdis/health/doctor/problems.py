@@ -1,4 +1,4 @@
-"""Groups findings into problems: one cause is one problem, however many rules noticed it."""
+"""Groups findings that share a root cause into a single problem."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -26,46 +26,48 @@ RELATED: Mapping[str, tuple[str, ...]] = {
     "workers.crashing": ("jobs.locked", "jobs.stalling", "schedulers.overdue"),
     "workers.none": ("jobs.locked", "jobs.stalled", "schedulers.overdue"),
 }  # fmt: skip
-"""For a current problem, the findings of its queue or its server that belong to it."""
+"""Maps each active problem to the findings on the same queue or server that are grouped under it.
+"""
 
 RELATED_TO_LOSS: Mapping[str, tuple[str, ...]] = {
     "flush": ("keys.flushed", *_DAMAGED_QUEUES),
     "restart": ("server.emptied", "persistence.appendonly", "persistence.loaded"),
     "rollback": ("persistence.appendonly", *_DAMAGED_QUEUES),
 }
-"""The same for a loss that the backup holds, by its kind."""
+"""Related findings for each kind of data loss recorded in the backup."""
 
 _RELATED_TO_DELETION = ("keys.evicted", *_DAMAGED_QUEUES)
-"""The same for any other loss. In the replication stream, an eviction looks like a DEL."""
+"""Related findings for all other kinds of data loss. In the replication stream, an eviction looks
+like a DEL."""
 
 Fold = Sequence[Diagnosis]
 """The same finding in one or more queues."""
 
 
 class Problem(Struct, frozen=True):
-    """A finding, and the others that have the same cause."""
+    """A primary finding and the related findings that share its cause."""
 
     main: Fold
     related: Sequence[Fold] = ()
 
     @property
     def first(self) -> Diagnosis:
-        """The finding that names the problem."""
+        """The finding used as the problem's headline."""
         return self.main[0]
 
     @property
     def findings(self) -> list[Diagnosis]:
-        """All of its findings."""
+        """The primary and related findings."""
         return [finding for fold in (self.main, *self.related) for finding in fold]
 
     @property
     def is_wrong_now(self) -> bool:
-        """Whether it affects jobs now, and is not only a warning."""
+        """Whether the problem currently affects jobs, as opposed to being a warning."""
         return any(finding.is_wrong_now for finding in self.findings)
 
 
 def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
-    """Return the problems among ranked findings. Lost jobs that can be restored come first."""
+    """Group ranked findings into problems, listing recoverable job losses first."""
     causes = _Causes(findings)
     by_main: dict[object, tuple[list[Diagnosis], list[Diagnosis]]] = {}
     for finding in sorted(findings, key=lambda finding: not finding.losses):
@@ -76,7 +78,7 @@ def grouped(findings: Sequence[Diagnosis]) -> list[Problem]:
 
 
 def folded(findings: Sequence[Diagnosis]) -> list[Fold]:
-    """Return the findings in groups that share a headline, in their order."""
+    """Group findings that share a headline, preserving their order."""
     folds: dict[object, list[Diagnosis]] = {}
     for finding in findings:
         folds.setdefault(_fold_key(finding), []).append(finding)
@@ -96,7 +98,7 @@ class _Causes:
             self._by_place.setdefault(finding.place, []).append(finding)
 
     def root_of(self, finding: Diagnosis) -> Diagnosis:
-        """Return the first finding in a chain of causes; in a cycle, each stands alone."""
+        """Return a finding's root cause, or the finding itself if the causes form a cycle."""
         chain = [finding]
         while cause := next(self._causes_of(chain[-1]), None):
             if cause in chain:

@@ -1,4 +1,4 @@
-"""`sturdis doctor`: find what is wrong; end refused writes; move the pod off a node that is off."""
+"""`sturdis doctor`: diagnose problems, fix rejected writes and recover from node failure."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -67,7 +67,7 @@ class PlanOnly(Exception):  # noqa: N818  no error
 
 
 def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
-    """Return the problems of a deployment in a cluster, the worst first."""
+    """Return a Kubernetes deployment's problems, most severe first."""
     activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
     deployment = replace(deployment, activity=activity)
     objects = (Unseen(gap.reason, ("cluster",)) for gap in deployment.unseen)
@@ -79,7 +79,7 @@ def judge(spec: Spec, deployment: DeploymentFacts) -> Diagnoses:
 
 
 def judge_server(spec: Spec, deployment: RunningServer) -> Diagnoses:
-    """Return the problems of a server at an address, the worst first."""
+    """Return a running server's problems, most severe first."""
     facts = deployment.server
     activity = expected.attach(deployment.activity, expectations.parse(spec.expect))
     diagnoses = (
@@ -106,7 +106,7 @@ def _with_activity(
     activity: ServerActivity | Unseen,
     commands: Commands,
 ) -> Diagnoses:
-    """Add what was seen of the queues, apart from their problems."""
+    """Add queue states, statistics and the timeline to the result."""
     explain.log_queues(activity)
     result = replace(
         result,
@@ -132,7 +132,7 @@ def _with_activity(
 
 
 def judge_files(target: str, files: DataFiles | NotVisible | Unseen) -> Diagnoses:
-    """Return the problems of a data folder, the worst first."""
+    """Return a data directory's problems, most severe first."""
     unseen = [files] if isinstance(files, NotVisible) else doctor_server.unseen_files(files)
     reasons = tuple(Unseen(missing.reason, ("files",)) for missing in unseen)
     notes = files.notes if isinstance(files, DataFiles) else ()
@@ -172,7 +172,7 @@ def _unseen(spec: Spec, deployment: DeploymentFacts, *, is_lost: bool) -> Iterat
 
 
 def _distinct(unseen: Sequence[Unseen]) -> tuple[Unseen, ...]:
-    """Drop reasons that repeat another: if CONFIG GET is refused, every setting has the same."""
+    """Merge duplicate reasons, such as a denied CONFIG GET reported once per setting."""
     reasons = dict.fromkeys(missing.reason for missing in unseen)
     distinct = []
     for reason in reasons:
@@ -183,7 +183,6 @@ def _distinct(unseen: Sequence[Unseen]) -> tuple[Unseen, ...]:
 
 
 def _is_lost(deployment: DeploymentFacts) -> bool:
-    """Return whether the pod's node does not report."""
     node = deployment.node
     return bool(deployment.kubelet_error) or (isinstance(node, dict) and nodes.is_silent(node))
 
@@ -198,17 +197,17 @@ def doctor(
     expect: Sequence[str] = (),
     routine: Routine | None = None,
 ) -> Diagnoses:
-    """Return the problems of a deployment, without changing anything; a Redis Cluster as a whole.
+    """Diagnose a deployment without changing it. A Redis Cluster is checked as a whole.
 
     Args:
-        target: An address, or a deployment in a cluster; None: the running `up`.
-        spec: Its spec; None: that of the running `up`, or `load_spec()` for a deployment in a
-            cluster. Any other server is then not compared with a spec.
-        data: A data folder, to check its append-only file instead of a server.
-        store: The server's archive, to check it too; None: that of the running `up`.
-        ignore: Findings to accept, as `ID[:QUEUE]`, beside those that the spec accepts.
-        expect: What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects.
-        routine: The state that `watch` keeps between its rounds; None: a single run.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The expected configuration. Defaults to the local server's, or to `load_spec()`
+            for a Kubernetes deployment. There is no default for other servers.
+        data: A data directory whose append-only file is checked instead of a server.
+        store: A backup location to check as well. Defaults to the local server's.
+        ignore: Findings to ignore, as `ID[:QUEUE]`, in addition to the config file's rules.
+        expect: Per-queue rules, as `QUEUE:KEY=VALUE`, in addition to the config file's rules.
+        routine: The state that `watch` keeps between checks, or None for a single run.
 
     Raises:
         UsageError: An address, a namespace or a rule is invalid, or `store` lacks one server.
@@ -255,7 +254,8 @@ def _diagnose(
             deployment = ClusterObserver(cluster, wanted, target.password).look(routine)
             diagnoses = judge(_expecting(wanted, expect), deployment)
             diagnoses = _with_passed(diagnoses, wanted, deployment.server)
-            if isinstance(deployment.server, ServerFacts):  # the backup is compared with it
+            # Checking the backup requires the server.
+            if isinstance(deployment.server, ServerFacts):
                 state = deployment.state
                 diagnoses = with_deployed_archive(
                     diagnoses, cluster, wanted, state.archiver, state.stateful_set
@@ -410,7 +410,7 @@ def switch_on(
     done: Callable[[str], None] = lambda _step: None,
     reached: Callable[[Reached], None] = lambda _server: None,
 ) -> "SwitchedOn":
-    """Turn a server's append-only file on, and keep an older one that it replaces.
+    """Enable a server's append-only file, backing up any existing AOF first.
 
     Args:
         target: As for `doctor`.
@@ -488,9 +488,9 @@ class MovedPod:
 
     declared: NodeOffPlan
     node: str
-    """Its new node."""
+    """The node that the pod was moved to."""
     seconds: float
-    """Time from the confirmation until it serves."""
+    """Time from confirmation until the pod was ready."""
 
 
 def declare_off(
@@ -502,7 +502,7 @@ def declare_off(
     done: Callable[[str], None] = lambda _step: None,
     waiting: Callable[[Progress], None] = lambda _progress: None,
 ) -> MovedPod:
-    """Declare a node off, and wait until the pod serves on another one.
+    """Mark a node as powered off and wait until the pod is ready on another node.
 
     Args:
         request: The cluster.
@@ -514,8 +514,8 @@ def declare_off(
 
     Raises:
         UsageError: The namespace is invalid.
-        ClusterError: `cluster.node`: the node is visibly on; or a right is missing, a step was
-            refused, or the pod does not serve in time.
+        ClusterError: The node is still running (`cluster.node`), a permission is missing,
+            a request was rejected, or the pod was not ready in time.
     """
     from sturdis.health.doctor.observe import cluster as observe_cluster
     from sturdis.health.verify.cluster_target import restart_seconds
@@ -536,7 +536,7 @@ def declare_off(
             observe_cluster.set_taint(cluster, node)
             done(f"set the taint {nodes.SPELLED} on node {node}")
         if plan.pod_uid is not None:
-            # as Kubernetes' pod garbage collector would, but that runs only every 20 s
+            # Don't wait for the pod garbage collector, which only runs every 20s.
             observe_cluster.delete_pod(cluster, wanted, plan.pod_uid, plan.pod_name)
             done(f"deleted pod {plan.pod_name}")
         return MovedPod(plan, _follow(cluster, wanted, plan, waiting), time.monotonic() - start)
@@ -545,7 +545,7 @@ def declare_off(
 def _follow(
     cluster: "Cluster", spec: Spec, plan: NodeOffPlan, waiting: Callable[[Progress], None]
 ) -> str:
-    """Wait until the pod serves on another node, and return that node."""
+    """Wait until the pod is ready on another node, and return that node's name."""
     from sturdis.access.kubernetes import watch
 
     def has_moved(state: DeploymentState) -> bool:
@@ -578,11 +578,12 @@ def _node_of(state: DeploymentState) -> str:
 def declare_returned(
     request: ClusterRequest, spec: Spec | None = None, *, node: str, dry_run: bool = False
 ) -> bool:
-    """Undo `declare_off` for a node that is back; False if it was not declared off.
+    """Remove a recovered node's out-of-service taint. Return False if it had none.
 
     Raises:
         UsageError: The namespace is invalid.
-        ClusterError: `cluster.node`: it does not exist, or is not back; or a right is missing.
+        ClusterError: The node does not exist or has not recovered (`cluster.node`),
+            or a permission is missing.
     """
     from sturdis.access.kubernetes.api import connect
     from sturdis.health.doctor.observe import cluster as observe_cluster

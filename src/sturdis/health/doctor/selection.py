@@ -1,4 +1,4 @@
-"""Limits a result of `doctor` to some queues. What concerns the whole server stays."""
+"""Filters a `doctor` result by queue, keeping server-wide findings."""
 
 from collections.abc import Sequence
 
@@ -10,10 +10,10 @@ from sturdis.text.units import printable
 
 
 def only_queues(result: Diagnoses, names: Sequence[str]) -> Diagnoses:
-    """Return a result without the queues that are not named, as `NAME` or `PREFIX:NAME`.
+    """Restrict a result to the given queues, specified as `NAME` or `PREFIX:NAME`.
 
     Raises:
-        UsageError: `usage`: all queues were found, and none has one of the names.
+        UsageError: `usage`: the queue search was complete, and a name matches no queue.
     """
     queues = {*result.queues, *(state.queue for state in result.states)}
     existing = {name for queue in queues for name in (queue.name, queue.base)}

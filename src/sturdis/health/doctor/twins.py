@@ -1,4 +1,4 @@
-"""Twins: jobs with equal name and data that were added at about the same time."""
+"""Detects duplicate jobs: same name and data, added at about the same time."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
@@ -13,27 +13,27 @@ from sturdis.model.replies import count, text
 FIELDS = (b"name", b"data", b"opts", b"timestamp", b"parentKey")
 
 MAX_SECONDS = 10
-"""Longest time between the adds of twins."""
+"""Jobs added further apart than this are not considered duplicates."""
 
 MAX_COPIES = 5
 """A longer series of identical jobs is assumed to be an intentional batch."""
 
 PAUSE_FACTOR = 10
-"""Adds of a recurring job are duplicates only if this many times closer together than the longest
-gap between its adds."""
+"""Instances of a recurring job only count as duplicates if the gap between them is this many times
+shorter than the job's longest gap."""
 
 NO_DATA = (b"", b"{}", b"null", b"[]", b'""')
 
 
 class Add(NamedTuple):
-    """A job as its producer added it."""
+    """The job attributes used to detect duplicates."""
 
     seconds: float
     """Unix time, by the producer's clock."""
     job: str
     name: str
     content: bytes
-    """A digest of its data, delay and parent."""
+    """A digest of the job's data, delay and parent."""
     has_data: bool = True
 
 
@@ -51,7 +51,7 @@ class _Options(Struct):
 
 
 def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
-    """Build an `Add` from a job's hash; None if the hash is malformed or the job is scheduled."""
+    """Fingerprint a job from its hash. Return None for malformed or scheduled jobs."""
     try:
         options = json.decode(fields.get(b"opts", b"{}"), type=_Options)
     except (DecodeError, RecursionError, UnicodeDecodeError):
@@ -59,7 +59,7 @@ def add_of(job: bytes, fields: Mapping[bytes, bytes]) -> Add | None:
     added_ms, data = count(fields.get(b"timestamp")), fields.get(b"data", b"")
     if job.startswith(SCHEDULED) or options.repeat or not added_ms:
         return None
-    # A producer that computes a delay from a date gets a few milliseconds less the second time.
+    # Round to seconds, because a delay computed from a date differs slightly between calls.
     delay = f"{(options.delay or 0) / 1000:.0f}".encode()
     content = sha256(b"\0".join((delay, fields.get(b"parentKey", b""), data))).digest()
     name = text(fields.get(b"name", b""))
@@ -80,7 +80,8 @@ def _sets(same: Sequence[Add]) -> list[Sequence[Add]]:
     """Return the groups of duplicates among identical jobs, which must be sorted by time."""
     if len(same) <= MAX_COPIES and same[-1].seconds - same[0].seconds <= MAX_SECONDS:
         return [same] if same[0].has_data else []
-    # The job recurs. One timer adds it at even intervals; two add it in pairs, with pauses.
+    # This is a recurring job. A single timer adds it at regular intervals, while duplicate timers
+    # add it in bursts.
     pause = max(later.seconds - add.seconds for add, later in pairwise(same))
     bursts = [[same[0]]]
     for add, later in pairwise(same):

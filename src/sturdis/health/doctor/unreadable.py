@@ -1,4 +1,4 @@
-"""Doctor's result for a server that answers, but is at a limit that prevents reading it."""
+"""Diagnoses a server that responds but cannot be inspected because it has hit a limit."""
 
 from sturdis.access.redis.histograms import NearlyFullError
 from sturdis.errors import TargetError

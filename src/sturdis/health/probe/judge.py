@@ -13,11 +13,11 @@ from sturdis.model.bullmq.queues import FINISHED, Queue, QueueSnapshot
 from sturdis.text.units import capitalized, counted
 
 REFUSALS = ("MISCONF", "NOREPLICAS", "OOM", "READONLY")
-"""Errors by which a server refuses writes, and with them every worker that wants a job."""
+"""Errors returned when the server rejects writes, which also stops workers from fetching jobs."""
 
 
 class State(Enum):
-    """Whether the jobs of a queue are taken."""
+    """Whether a queue's jobs are being processed."""
 
     TAKEN = "ok"
     STUCK = "stuck"
@@ -25,19 +25,19 @@ class State(Enum):
 
 
 class Verdict(Struct, frozen=True):
-    """The answer about one queue."""
+    """The probe result for one queue."""
 
     queue: str
     state: State
     why: str
     exists: bool | None = None
-    """None: the queue could not be read."""
+    """Whether the queue exists, or None if it could not be read."""
     nearest: Queue | None = None
-    """The queue that may have been meant, if this one does not exist."""
+    """The closest matching queue, suggested if this queue does not exist."""
 
 
 class Sample(Struct, frozen=True):
-    """A queue at one moment."""
+    """The state of a queue at a point in time."""
 
     snapshot: QueueSnapshot
     locked: int = 0
@@ -56,7 +56,7 @@ class Sample(Struct, frozen=True):
 
 
 def reason(first: Sample, now: Sample) -> str:
-    """Return why the queue's workers may be healthy; empty if nothing explains the wait."""
+    """Return a reason to consider the workers healthy, or an empty string if there is none."""
     queue, waiting = now.snapshot, now.snapshot.waiting
     reasons = (
         (queue.is_paused, "the queue is paused"),
@@ -73,7 +73,7 @@ def reason(first: Sample, now: Sample) -> str:
 
 
 def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
-    """Return the verdict on a queue without keys or workers; it may just not be in use yet."""
+    """Return the result for a queue with no keys or workers, which may simply be unused."""
     why = "queue not found"
     if nearest:
         why += f". {capitalized(suggest.question(nearest))}"
@@ -85,7 +85,7 @@ def missing(queue: Queue, nearest: Queue | None = None) -> Verdict:
 def conclude(
     name: str, last: Sample, refused: Mapping[str, int], seconds: float, *, is_stale: bool = False
 ) -> Verdict:
-    """Return the verdict on a queue whose jobs waited all the time.
+    """Return the result for a queue that made no progress during the probe.
 
     Args:
         name: The queue's name.

@@ -1,4 +1,4 @@
-"""`probe`: watch queues until a worker takes a job, or long enough to know that none does."""
+"""`probe`: watch queues until a worker picks up a job or the timeout expires."""
 
 import threading
 import time
@@ -44,7 +44,7 @@ NO_TARGET = ("cluster.none", "cluster.unknown_context", "cluster.kubeconfig")
 
 
 class Probed(Struct, frozen=True):
-    """The answers about all queues."""
+    """The probe results for all queues."""
 
     target: str
     queues: tuple[Verdict, ...]
@@ -54,7 +54,7 @@ class Probed(Struct, frozen=True):
     """The master's HOST:PORT, if the target is a replica."""
 
     def exit_status(self, *, strict: bool) -> int:
-        """Return 1 if a queue is stuck; with `strict`, 3 if one is missing or was not judged."""
+        """Return 1 if a queue is stuck, 3 if `strict` and a state is unknown, otherwise 0."""
         states = {verdict.state for verdict in self.queues}
         if State.STUCK in states:
             return errors.CHECK_FAILED
@@ -68,7 +68,7 @@ def probe(
     seconds: float = WATCH_SECONDS,
     spec: Spec | None = None,
 ) -> Probed:
-    """Return whether anybody takes the jobs of some queues. It only reads.
+    """Check whether workers are processing the given queues. This is read-only.
 
     Args:
         names: Queues, as `mails` or with their prefix as `bull:mails`.
@@ -163,7 +163,7 @@ def _samples(
     }
     for queue in wanted:
         if (snapshot := existing.get(queue)) is None:
-            # An empty queue of Bull 3 has no settings, only a counter or a worker's last check.
+            # An empty Bull 3 queue has no meta key, only an ID counter or a stalled-check key.
             traces = ask(link, [("EXISTS", queue.key(part)) for part in ("id", "stalled-check")])
             exists = any(map(count, traces)) or _has_worker(masters, queue) is True
             yield queue, Sample(QueueSnapshot(queue), exists=exists)
@@ -178,7 +178,7 @@ def _samples(
 
 
 def _has_worker(masters: Masters, queue: Queue) -> bool | None:
-    """Return whether a worker of the queue is connected; None: workers are not visible."""
+    """Return whether the queue has a connected worker, or None if that is unknown."""
     workers = search.workers(masters)
     if workers is None:
         return None

@@ -56,7 +56,7 @@ PROMETHEUS_KINDS = (
     Kind("monitoring.coreos.com", "v1", "Prometheus", "prometheuses"),
     Kind("monitoring.coreos.com", "v1alpha1", "PrometheusAgent", "prometheusagents"),
 )
-"""The kinds of the Prometheus operator that select ServiceMonitors."""
+"""The Prometheus Operator resource kinds that select ServiceMonitors."""
 
 
 def ping_from_new_pod(
@@ -68,7 +68,7 @@ def ping_from_new_pod(
     left_seconds: float = LEFT_SECONDS,
     port: int | None = None,
 ) -> PingFromPod | Unseen:
-    """Send PING to `host` from a new pod, and remove it and those that earlier runs left.
+    """PING `host` from a temporary pod, and clean up test pods left by earlier runs.
 
     Args:
         cluster: The cluster.
@@ -79,7 +79,7 @@ def ping_from_new_pod(
         port: The port at that address; None: `objects.client_port`.
     """
     try:
-        if not cluster.may("delete", POD, spec.namespace):  # the pod would remain
+        if not cluster.may("delete", POD, spec.namespace):  # we could not clean up the pod
             return Unseen("not tested from another pod: you do not have permission to delete pods")
         _sweep(cluster, spec, left_seconds)
         return _run_pod(cluster, _pod(spec, image, host, port or objects.client_port(spec)))
@@ -93,7 +93,7 @@ def _run_pod(cluster: Cluster, pod: Manifest) -> PingFromPod | Unseen:
         cluster.apply(pod)
         return _outcome(cluster, ref)
     finally:
-        with suppress(ClusterError):  # the pod ends by itself, and the next run removes it
+        with suppress(ClusterError):  # the pod exits anyway, and the next run removes it
             cluster.delete(ref)
 
 
@@ -142,7 +142,7 @@ def reason(status: Manifest) -> str:
 
 
 def _sweep(cluster: Cluster, spec: Spec, left_seconds: float) -> None:
-    """Delete the pods that interrupted runs left."""
+    """Delete test pods left behind by interrupted runs."""
     now = dt.datetime.now(dt.UTC)
     for pod in cluster.list(POD, spec.namespace, labels=_labels(spec)):
         created = dt.datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
@@ -215,7 +215,7 @@ def _login(spec: Spec) -> list[Manifest]:
 
 
 class ClusterTarget(ReachedPod):
-    """The deployment of a spec in a cluster, reached through the API server.
+    """A Kubernetes deployment, accessed through the API server.
 
     Args:
         cluster: The cluster.
@@ -296,7 +296,10 @@ class ClusterTarget(ReachedPod):
             return restart_server(self.address, self._delete_pod, restart_seconds(self._spec))
 
     def _delete_pod(self) -> Refused | Unseen | None:
-        """Delete the pod by UID, so never its replacement. Return None on success, else why not."""
+        """Delete the pod, and return None on success or the reason for failure.
+
+        Deleting by UID ensures that a replacement pod is never deleted.
+        """
         pod = self._place.pod
         try:
             live = self._cluster.get(pod)
@@ -309,7 +312,7 @@ class ClusterTarget(ReachedPod):
         return None
 
     def _server(self) -> ServerFacts:
-        """Collect the facts that the server itself gives, through the forwarded port."""
+        """Collect facts from the server through the forwarded port."""
         try:
             with self.explained():
                 return RedisTarget(
@@ -351,7 +354,7 @@ class ClusterTarget(ReachedPod):
         pod, port = self._place.pod, workload.exporter_port(self._spec)
         path = f"/api/v1/namespaces/{pod.namespace}/pods/{pod.name}:{port}/proxy/metrics"
         try:
-            # the policy admits Prometheus, but not the API server's proxy
+            # The NetworkPolicy allows Prometheus, but not the API server's proxy.
             if self._spec.access.network_policy:
                 with PortForward(self._cluster, pod, port) as forward:
                     forward.try_once()
@@ -454,7 +457,7 @@ class ClusterTarget(ReachedPod):
 
 
 def _unseen(error: ClusterError) -> Unseen:
-    """Return why one object could not be read.
+    """Convert an error from reading an object into an `Unseen` result.
 
     Raises:
         ClusterError: `error` itself, if the API server is unreachable or rejects the login.
@@ -477,7 +480,7 @@ def _read_node_down_policy(cluster: Cluster) -> Manifest | NotVisible | Unseen:
     """
     if not cluster.serves(longhorn.SETTING):
         return NotVisible("Longhorn is not installed in the cluster")
-    # One object takes fewer rights than a list of all namespaces.
+    # Reading one object needs fewer permissions than listing across all namespaces.
     if setting := cluster.get(Ref(longhorn.SETTING, longhorn.POLICY, longhorn.NAMESPACE)):
         return setting
     elsewhere = cluster.list(longhorn.SETTING, fields={"metadata.name": longhorn.POLICY})

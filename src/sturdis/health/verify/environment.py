@@ -1,4 +1,4 @@
-"""Finds which environment of a spec Argo CD or Flux deployed: docs/spec.md#environments."""
+"""Detects which environment Argo CD or Flux deployed. See docs/spec.md#environments."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -55,7 +55,7 @@ def closest(file: SpecFile, live: Manifest) -> str | None:
             (wanted,) = (
                 manifest for manifest in objects.place(spec).wanted if ref_of(manifest) == ref
             )
-        except SpecError:  # what cannot be rendered was not deployed
+        except SpecError:  # an environment that fails to render cannot be the deployed one
             continue
         differences[name] = len([*manifests.drift(wanted, live)])
     return min(differences, key=differences.__getitem__, default=None)

@@ -1,4 +1,4 @@
-"""Finds a server's queues, and estimates the size of the keys that belong to none."""
+"""Finds a server's queues and estimates the memory used by keys outside any queue."""
 
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -21,7 +21,8 @@ SAMPLE = 500
 """The number of random keys that are sampled in each database."""
 
 SEARCH_SECONDS = 5.0
-"""Time limit of the search for queues: about 10 million keys nearby, 1.5 million at 30 ms RTT."""
+"""Time limit for the queue search. Covers about 10 million keys at low latency, or 1.5 million at
+30ms RTT."""
 
 KEYS_PER_SCAN = 5_000
 """SCAN's COUNT, if the server has room for the reply. Such a call blocks for about 2 ms."""
@@ -36,7 +37,7 @@ NEVER = -1
 
 
 class Keys(NamedTuple):
-    """The result of a search; the fields are those of `ServerFacts`."""
+    """The result of a key search. The fields correspond to `ServerFacts` fields."""
 
     sample: KeySample | Unseen
     queues: Sequence[QueueSnapshot] | Unseen
@@ -88,7 +89,7 @@ def read_keys(
 
 
 def _with_dataset_size(link: Link, sample: KeySample | Unseen) -> KeySample | Unseen:
-    """Note the size of the data, so that later growth is not taken for keys that were missed."""
+    """Record the dataset size, so that later growth is not mistaken for unsampled keys."""
     memory = client.info(link, "memory")
     if isinstance(sample, Unseen) or isinstance(memory, Unseen):
         return sample

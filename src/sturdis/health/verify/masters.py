@@ -1,4 +1,4 @@
-"""Merges the reports on a Redis Cluster's masters. A check passes only if it does on all."""
+"""Merges the reports for a Redis Cluster's masters. A check must pass on every master."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -37,7 +37,7 @@ def node_name(address: str) -> str:
 
 
 def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> list[ServerFacts]:
-    """Add cluster-wide facts to each master's: unreachable nodes, and whether it may be a cache."""
+    """Add the unreachable nodes and the cluster-wide cache flag to each master's facts."""
     may_be_cache = not unreached and all(
         facts.coverage.is_complete and not facts.queues for facts in nodes
     )
@@ -47,7 +47,7 @@ def share_facts(nodes: Sequence[ServerFacts], unreached: Mapping[str, str]) -> l
 
 
 def sum_coverage(nodes: Mapping[str, Coverage], unreached: Mapping[str, str]) -> Coverage:
-    """Return the coverage of a cluster from that of each master, by its address."""
+    """Combine per-master coverage, keyed by address, into coverage for the cluster."""
     searched = [
         structs.replace(
             part, failures=tuple(f"{node_name(address)}: {why}" for why in part.failures)

@@ -72,7 +72,7 @@ def _limit_to_info(finding: Finding, error: NearlyFullError) -> Finding:
     # The usual fixes send further commands, which could evict keys too.
     if finding.verdict in (Verdict.FAIL, Verdict.WARN):
         return replace(finding, do=MAKE_ROOM_FIRST)
-    # A pass would claim too much: this may be only one node of a Redis Cluster.
+    # Don't report a pass, since this may be only one node of a Redis Cluster.
     return replace(
         finding, verdict=Verdict.UNKNOWN, seen=NOT_READ.reason, do=error.do, cause=MEMORY_USED
     )

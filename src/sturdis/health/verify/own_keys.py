@@ -1,6 +1,6 @@
-"""The register of `verify` runs, by which the next run removes the keys of interrupted ones.
+"""A registry of `verify` runs, used to clean up keys left by interrupted runs.
 
-docs/decisions/checks.md#own-keys.
+See docs/decisions/checks.md#own-keys.
 """
 
 import re
@@ -13,7 +13,7 @@ from msgspec import Struct
 from sturdis.model.slots import SlotMap
 
 PREFIX = "sturdis:verify"
-"""A run writes only below this prefix and its UUID, and removes nothing else."""
+"""Each run only writes and deletes keys under this prefix followed by a run UUID."""
 
 REGISTER = f"{PREFIX}:runs"
 """The key of a hash that maps each writing run's UUID to its client ID and start time."""
@@ -25,7 +25,7 @@ _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class VerifyRun(Struct, frozen=True):
-    """A run that has begun to write."""
+    """A `verify` run that has started writing test keys."""
 
     uuid: str
     client: int
@@ -58,7 +58,7 @@ def new_uuid(slots: SlotMap | None) -> str:
 
 
 def register(slots: SlotMap | None) -> str:
-    """Return the register's key. In a cluster, it is numbered so that it hashes to this node."""
+    """Return the registry key. In a cluster, a suffix makes it hash to this node."""
     if slots is None or not slots.own or slots.is_here(REGISTER):
         return REGISTER
     names = (f"{REGISTER}:{number}" for number in count())
@@ -66,7 +66,7 @@ def register(slots: SlotMap | None) -> str:
 
 
 def read_runs(entries: Iterable[tuple[str, str]]) -> tuple[VerifyRun, ...]:
-    """Parse the register's entries, skipping malformed ones."""
+    """Parse registry entries, skipping any that are malformed."""
     runs = []
     for uuid, entry in entries:
         numbers = re.fullmatch(r"(\d{1,19}) (\d{1,19})", entry, re.ASCII)
@@ -81,9 +81,9 @@ def finished_runs(
     """Return the runs that have ended: their connection is closed, or they began too long ago.
 
     Args:
-        runs: The registered ones.
-        now: Seconds since 1970, by the server's clock.
-        connected: The ids of open connections; None: not known.
+        runs: The registered runs.
+        now: The server's current Unix time.
+        connected: The IDs of open connections, or None if unknown.
     """
     return tuple(
         run

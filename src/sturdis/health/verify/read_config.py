@@ -1,4 +1,4 @@
-"""Reads a server's settings, as far as CONFIG GET shows them."""
+"""Reads the server settings that CONFIG GET exposes."""
 
 from collections.abc import Mapping
 

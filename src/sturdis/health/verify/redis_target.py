@@ -1,4 +1,4 @@
-"""A Redis at an address, as a target of `verify`."""
+"""A `verify` target for a Redis server that is reached directly by address."""
 
 import functools
 import re
@@ -54,7 +54,7 @@ SAMPLE = MEASURED = key_sample.SAMPLE
 """Aliases of names in `key_sample`, kept for compatibility."""
 
 KEY_SECONDS = 60
-"""Expiry of every key that a test writes, in case it is interrupted."""
+"""Test keys expire so that an interrupted run leaves nothing behind."""
 
 WAKE_UP_SECONDS = "1.5"
 """Timeout of the BZPOPMIN test. It is fractional, as BullMQ's timeouts are."""
@@ -95,7 +95,7 @@ def write_read_delete(connection: Link, key: str) -> RoundTrip | Refused | Unsee
 
 
 class _FeatureTest(Struct, frozen=True):
-    """One feature: the commands that test it, and whether the last reply shows that it works."""
+    """The commands that test a feature, and a predicate for the last reply."""
 
     feature: str
     commands: Sequence[Command]
@@ -133,14 +133,14 @@ def try_features(connection: Link, other: Link, mark: str) -> Features | Unseen:
 
 
 def _needs_tags(connection: Link, mark: str) -> bool:
-    """Return whether a script may only use keys with the hash tag of those that it declares."""
+    """Return whether scripts are limited to keys that share the declared keys' hash tag."""
     script = "return redis.call('EXISTS', ARGV[1])"
     reply = connection.call("EVAL", script, 1, mark, UNTAGGED)
     return isinstance(reply, ErrorReply) and not _is_inconclusive(reply)
 
 
 def _remove(connection: Link, keys: Sequence[str]) -> None:
-    if isinstance(connection.call("UNLINK", *keys), ErrorReply):  # refused to this user, or unknown
+    if isinstance(connection.call("UNLINK", *keys), ErrorReply):  # denied or unsupported
         connection.call("DEL", *keys)
 
 
@@ -151,7 +151,7 @@ _WAKE_UP = "BZPOPMIN with a fractional timeout, woken by a script"
 
 
 def _is_inconclusive(reply: ErrorReply) -> bool:
-    """Return whether an error is due to the user's rights or the server's state."""
+    """Return whether an error is caused by permissions or by the server's state."""
     return (
         reply.forbidden or reply.text.startswith(REFUSING) or providers.STORAGE_QUOTA in reply.text
     )
@@ -214,7 +214,7 @@ def _collections(mark: str) -> tuple[_FeatureTest, ...]:
 
 def _wake_up(connection: Link, other: Link, key: str) -> Reply:
     """Return the reply to a read that blocks on a sorted set until a script writes to it."""
-    # The reply to PING shows that the server has read the whole packet, and so blocks.
+    # Once PING is answered, the server has read the whole packet and the client is blocked.
     other.send(("PING",), ("BZPOPMIN", key, WAKE_UP_SECONDS))
     other.receive()
     write = "redis.call('ZADD', KEYS[1], 0, '0') return redis.call('EXPIRE', KEYS[1], ARGV[1])"
@@ -277,15 +277,15 @@ def _connected(connection: Link, runs: Sequence[VerifyRun]) -> frozenset[int] | 
 
 
 def _remove_left(connection: Link, run: VerifyRun, register: str) -> None:
-    """Remove the keys of a run by their names, then the run from the register."""
-    for command in ("UNLINK", "DEL"):  # an ACL may allow only the older one
+    """Delete a run's keys by name, then remove the run from the registry."""
+    for command in ("UNLINK", "DEL"):  # an ACL may allow only DEL
         if not isinstance(connection.call(command, *_left_by(run)), ErrorReply):
             connection.call("HDEL", register, run.uuid)
             return
 
 
 def _left_by(run: VerifyRun) -> tuple[str, ...]:
-    # BullMQ takes long to import; only a write needs it.
+    # BullMQ is slow to import and only needed for the write tests.
     from sturdis.access.bullmq import bullmq_job
 
     return (*keys_left_by(run.mark), *bullmq_job.left_by(run.mark))
@@ -295,19 +295,19 @@ _WriteTests = tuple[RoundTrip | Refused | Unseen, Features | Unseen, JobRun | Re
 
 
 class RedisTarget:
-    """A Redis at an address. In a Redis Cluster, it is only that one node.
+    """A Redis server at a given address. In a Redis Cluster, this is a single node.
 
     Args:
-        address: Its address.
+        address: The server's address.
         commands: Builds the suggested commands for this server.
-        metrics_url: Its metrics endpoint; None: not known.
-        guarded: Whether the guard checks the append-only file before each start.
-        read_only: Whether to write nothing.
-        has_spec: Whether a spec describes it.
-        start_seconds: Longest wait for it to serve after a restart.
-        watched_by: Its sentinels; None: not known.
-        search_seconds: Longest search for queues.
-        known: What earlier rounds of `watch` found; None reads everything anew.
+        metrics_url: The metrics endpoint, if known.
+        guarded: Whether the startup AOF check runs before each start.
+        read_only: Whether to skip the write tests.
+        has_spec: Whether the server has a config file.
+        start_seconds: How long to wait for the server after a restart.
+        watched_by: The sentinels that monitor the server, if known.
+        search_seconds: Time limit for the queue search.
+        known: Results cached by `watch`, or None to read everything again.
     """
 
     def __init__(
@@ -349,9 +349,9 @@ class RedisTarget:
             config, info = read_config(connection, cache), dragonfly.whole_info(connection)
             if sentinels.is_sentinel(info):
                 raise redis_client.sentinel(self._address, self._commands)
-            # Right after INFO, because the process is identified by its uptime.
+            # Do this right after INFO, because the process is identified by its uptime.
             host = _machine(connection, info, config, changes, cache)
-            # Before any key of this run exists.
+            # Sample before this run writes any test keys.
             keys = read_keys(connection, self._search_seconds, self._known)
             fields = {} if isinstance(info, Unseen) else info
             slots = _slots(connection, fields)
@@ -384,7 +384,7 @@ class RedisTarget:
             )
 
     def plan_restart(self) -> RestartPlan | NotVisible:
-        """Return what a restart would do, or that nothing would start the server again."""
+        """Return the restart plan, or the reason the server cannot be restarted."""
         if not self._guarded:
             return NotVisible("Sturdis does not run this server, so it could not start it again")
         how = "stop the server with SHUTDOWN. Sturdis then starts it again"

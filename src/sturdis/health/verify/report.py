@@ -1,4 +1,4 @@
-"""The report of `verify`, with how much of its target it covers."""
+"""The `verify` report, including how much of the target was covered."""
 
 from collections.abc import Sequence
 
@@ -13,7 +13,7 @@ class ServerReport(Report, frozen=True):
     """All findings on a server, or on all masters of a Redis Cluster."""
 
     coverage: Coverage = Coverage()
-    """How much the search for queues has seen."""
+    """How much of the keyspace the queue search covered."""
     origin: str = ""
     """Where the name of the target came from, such as `REDIS_URL`."""
     nodes: Sequence[Report] = ()

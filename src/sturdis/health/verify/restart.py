@@ -1,4 +1,4 @@
-"""Restarts a server and checks that its data survives; says when a restart is not safe."""
+"""Restarts a server, if that is safe, and checks that its data survives."""
 
 import time
 from collections.abc import Callable
@@ -27,15 +27,15 @@ SPARE_SECONDS = 60
 
 
 class RestartPlan(Struct, frozen=True):
-    """What a restart does, to be confirmed beforehand."""
+    """The steps of a restart test, shown for confirmation."""
 
     target: str
     how: str
     """How the server is stopped, and what starts it again."""
     seconds: float
-    """Longest wait until it serves again."""
+    """How long to wait for the server to come back."""
     agreed: str
-    """The command that restarts it without asking."""
+    """The command line that runs the restart without confirmation."""
 
     def __str__(self) -> str:
         return (
@@ -77,7 +77,7 @@ def shut_down(address: Address) -> Refused | Unseen | None:
 def restart_server(
     address: Address, end: Callable[[], Refused | Unseen | None], seconds: float
 ) -> Restarted | Refused | Unseen:
-    """Write a marker, stop the server, and look for the marker in the one that replaces it.
+    """Write a marker key, restart the server, and check that the key survived.
 
     Args:
         address: The address of both servers.

@@ -45,7 +45,7 @@ class Target(Protocol):
         """Collect the facts about the server. A fact that could not be read is `Unseen`."""
 
     def plan_restart(self) -> RestartPlan | NotVisible:
-        """Return what a restart would do, or why nothing would start the server again."""
+        """Return the restart plan, or the reason the server cannot be restarted."""
 
     def restart(self) -> Restarted | Refused | Unseen:
         """Restart the server, and return whether a marker survived."""
@@ -65,16 +65,16 @@ def verify(
     """Check a running server, or every master of a Redis Cluster, against what BullMQ needs.
 
     Args:
-        target: An address, or a deployment in a cluster; None: the running `up`.
-        spec: The expected configuration. None uses the spec of the running `up`, or `load_spec()`
-            for a Kubernetes deployment. Any other server is then not compared with a spec.
-        metrics_url: The metrics endpoint; None: that of the running `up`, or of the pod.
-        read_only: Write nothing; checks that need to are not applicable.
-        write: Run the tests that write on any server, not only on a running `up` or in a cluster.
-        agree: Restart the server as well, if something starts it again. Called with the plan
-            first; if it raises, nothing is restarted.
-        announce: With `write` or `agree`, called first with the target and where it was configured.
-        ignore: Findings to accept, as `ID[:QUEUE]`, beside those that the spec accepts.
+        target: An address or a Kubernetes deployment. Defaults to the local server.
+        spec: The expected configuration. Defaults to the local server's, or to `load_spec()`
+            for a Kubernetes deployment. There is no default for other servers.
+        metrics_url: The metrics endpoint. Defaults to the local server's or the pod's.
+        read_only: Skip the checks that write, and report them as not applicable.
+        write: Run the write tests on any server, not only the local server or a deployment.
+        agree: If given, also restart the server, provided that it is supervised. Called with
+            the plan first; if it raises, nothing is restarted.
+        announce: With `write` or `agree`, called first with the target and its origin.
+        ignore: Findings to ignore, as `ID[:QUEUE]`, in addition to the config file's rules.
 
     Raises:
         UsageError: An address or a rule is invalid, or a TLS file cannot be used.
@@ -107,7 +107,7 @@ def _enter_and_check(
     check: Callable[[Reached], ServerReport],
     announce: Callable[[str], None] | None,
 ) -> ServerReport:
-    """Log in and check the server. A used-up quota is a finding, also at the login."""
+    """Connect and check the server. An exhausted quota is reported as a finding."""
     try:
         server = enter(located)
         if announce:
@@ -211,7 +211,7 @@ def _check_masters(
 def _check_restarted(
     spec: Spec, server: Target, plan: RestartPlan | NotVisible | Unseen
 ) -> ServerReport:
-    """Run all checks, then restart the server if none of them forbids it."""
+    """Run all checks, then restart the server if the results show that it is safe."""
     facts = server.observe()
     restarted: Restarted | Refused | NotVisible | Unseen
     if not isinstance(plan, RestartPlan):

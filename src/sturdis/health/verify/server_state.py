@@ -1,4 +1,4 @@
-"""Detects two states that INFO does not show, without writing: a pause, and sentinels."""
+"""Read-only detection of write pauses and sentinels, which INFO does not report."""
 
 from sturdis.access.local import clock
 from sturdis.access.redis.client import LINK_SECONDS, Link
@@ -10,14 +10,14 @@ PAUSE_SECONDS = 1.0
 """Minimum length of a reported write pause. A shorter one is part of an orderly failover."""
 
 HELLO_CHANNEL = "__sentinel__:hello"
-"""Each sentinel subscribes to it on every server that it watches."""
+"""The channel that sentinels subscribe to on every server they monitor."""
 
 
 def are_writes_paused(connection: Link) -> bool:
-    """Return whether the server is seen to hold back writes (CLIENT PAUSE WRITE, FAILOVER).
+    """Return whether writes are paused by CLIENT PAUSE WRITE or FAILOVER.
 
-    PFCOUNT is a read that a pause holds back, since it may update a cached count. Here its key does
-    not exist.
+    The probe runs PFCOUNT on a nonexistent key. It changes nothing, but a write pause blocks it
+    because it may update a cached count.
     """
     try:
         with Link(connection.address, life_seconds=LINK_SECONDS) as probe:
@@ -28,7 +28,7 @@ def are_writes_paused(connection: Link) -> bool:
                 return False
             clock.sleep(PAUSE_SECONDS)
             return _is_blocked(connection, client)
-    except TargetError:  # no room for a second connection
+    except TargetError:  # could not open a second connection
         return False
 
 

@@ -1,4 +1,4 @@
-"""Finds out whether the server's settings are still those that it started with."""
+"""Detects whether the server's settings have changed since startup."""
 
 from collections.abc import Mapping
 

@@ -11,7 +11,7 @@ UNNAMED = ""
 """The placeholder name of a job that was deleted before its name could be read."""
 
 ANY_ERROR = ""
-"""Stands for all signatures, in a queue in which no job may fail."""
+"""Matches every error signature. Used for queues in which no job is allowed to fail."""
 
 
 class JobFigures(Struct, frozen=True):
@@ -37,53 +37,54 @@ class SchedulerFigures(Struct, frozen=True):
     """A job scheduler or repeatable job, with the statistics of its jobs."""
 
     title: str
-    """Its id and schedule, ready to print: `digest (every 5 min)`."""
+    """The ID and schedule formatted for display, such as `digest (every 5 min)`."""
     jobs: JobFigures = JobFigures()
     last_run: float | None = None
     """When its last job started; None if no run was observed."""
     next_run: float | None = None
-    """When its next job is due; None if the scheduler was deleted."""
+    """When the next job is due, or None if the scheduler was deleted."""
 
 
 class QueueActivity(Struct, frozen=True):
-    """The job statistics of one queue at the end of a round."""
+    """A queue's job statistics at the end of a check."""
 
     since: float = 0.0
     """When the counting began."""
     total: JobFigures = JobFigures()
     """Cumulative counts. They never decrease, even across restarts of `watch`."""
     recent: JobFigures = JobFigures()
-    """The counts since the round before."""
+    """Counts since the previous check."""
     started: int = 0
-    """Jobs that workers have fetched since the round before."""
+    """Number of jobs that workers have started since the previous check."""
     names: Mapping[str, JobFigures] = {}
     """Statistics by job name, most frequent first. An ID within a name is replaced by `*`."""
     schedulers: Sequence[SchedulerFigures] = ()
     wait: float = 0.0
-    """How long the next job has been waiting; 0 if none is."""
+    """How long the next job has been waiting, or 0 if no job is waiting."""
     is_complete: bool = False
-    """Whether every event since the round before was read; otherwise `recent` is too low."""
+    """Whether all events since the previous check were read. If not, `recent` undercounts."""
     settled: int = 0
     """An upper bound on how many of the previous round's unfinished jobs have ended since."""
     failed_names: Mapping[str, int] = {}
-    """The jobs that have failed since the round before, by name."""
+    """Number of jobs that failed since the previous check, by job name."""
     failed_lately: int = 0
-    """The failed jobs of the largest current incident or streak."""
+    """Number of failed jobs in the largest ongoing incident or failure streak."""
     retrying: int | None = None
-    """The delayed jobs that were seen to be put back after an attempt; None for Bull."""
+    """Number of delayed jobs known to be waiting for a retry, or None for Bull."""
     first_failure: float | None = None
-    """When the first of the `recent` failed jobs failed."""
+    """The time of the first failure counted in `recent`."""
 
 
 class AffectedJobs(Struct, frozen=True):
-    """Selects the jobs that an incident made fail, among all failed or delayed jobs of a queue."""
+    """A filter that selects the failed or delayed jobs affected by an incident."""
 
     since: float
     until: float | None = None
-    """The time of the last failure; None: the end of the incident."""
+    """The time of the last failure, or None for the end of the incident."""
     name: str = ""
-    """Their job name; empty: any."""
+    """The job name, or an empty string to match any name."""
     signatures: tuple[str, ...] = ()
-    """Their errors, or `ANY_ERROR`; empty if they cannot be told from the usual failures."""
+    """The error signatures, or `ANY_ERROR`. Empty if the errors are indistinguishable from normal
+    failures."""
     has_usual_error: bool = False
     """Whether jobs also fail with one of these errors outside incidents, perhaps on purpose."""

@@ -7,12 +7,12 @@ from sturdis.text.pasteable import advice_steps
 
 
 def merged(remedies: Iterable[str]) -> str:
-    """Join advice, with each step only where it first occurs."""
+    """Join several pieces of advice, keeping only the first occurrence of each step."""
     return steps(*dict.fromkeys(step for remedy in remedies for step in advice_steps(remedy)))
 
 
 def without_repeats(remedies: Sequence[str]) -> Iterator[str]:
-    """Yield each advice without the steps that later advice repeats."""
+    """Yield each piece of advice, omitting steps that appear again later."""
     all_steps = [advice_steps(remedy) for remedy in remedies]
     for number, own in enumerate(all_steps, start=1):
         later = {step for others in all_steps[number:] for step in others}

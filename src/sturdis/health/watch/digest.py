@@ -19,10 +19,10 @@ from sturdis.model.report import Severity
 from sturdis.text.units import listed, printable
 
 ID = "watch.digest"
-"""What `--ignore` names to switch it off."""
+"""The ID to pass to `--ignore` to disable the digest."""
 
 DUE_SECONDS = 9 * 3600
-"""When it is sent: after midnight in the watcher's time zone."""
+"""When the digest is sent, in seconds after midnight in the watcher's time zone."""
 
 MAX_UNUSUAL = 200
 
@@ -35,11 +35,11 @@ class Outcomes(Struct):
     failed: int = 0
     retried: int = 0
     names: dict[str, int] = {}
-    """The failed jobs by name, as far as that is known."""
+    """Number of failed jobs by name, where the name is known."""
 
 
 class Digest(Struct):
-    """What has been collected for the next digest."""
+    """The data collected for the next daily digest."""
 
     since: float = 0
     outcomes: dict[str, Outcomes] = {}
@@ -48,7 +48,7 @@ class Digest(Struct):
     def add(
         self, round_: Round, unusual: Iterable[Diagnosis], figures: Mapping[str, Figures]
     ) -> None:
-        """Collect a round. `figures` has estimates for the queues whose events were missed."""
+        """Add a check's results. `figures` has estimates for queues with missed events."""
         self.since = self.since or round_.began
         for finding in unusual:
             if len(self.unusual) < MAX_UNUSUAL or key_of(finding) in self.unusual:
@@ -70,12 +70,12 @@ class Digest(Struct):
                         outcomes.names[name] = outcomes.names.get(name, 0) + jobs
 
     def is_due(self, now: float) -> bool:
-        """Return whether the time of day for a digest has passed since the collecting began."""
+        """Return whether the daily send time has passed since collection started."""
         first, last = (datetime.fromtimestamp(at - DUE_SECONDS).date() for at in (self.since, now))  # noqa: DTZ006
         return last > first
 
     def findings(self, commands: Commands) -> list[Diagnosis]:
-        """Return its entries: the queues with the most failed jobs first, then the rest."""
+        """Return the digest entries, starting with the queues that had the most failures."""
         entries = []
         for outcomes in sorted(self.outcomes.values(), key=lambda outcomes: -outcomes.failed):
             if not outcomes.failed:

@@ -54,7 +54,10 @@ INSERT INTO memory VALUES (?, ?, ?, ?) ON CONFLICT (span, at) DO UPDATE SET
 
 
 class Figures(NamedTuple):
-    """A queue's metrics in one round. Over several, gauges keep the worst and counts add up."""
+    """A queue's metrics for one check.
+
+    When checks are aggregated, gauges keep their worst value and counts are summed.
+    """
 
     waiting: int
     """The number of waiting jobs, including those of a paused queue."""
@@ -79,7 +82,7 @@ class Figures(NamedTuple):
 
 
 class Memory(NamedTuple):
-    """The memory of the server in bytes; in a Redis Cluster, of the fullest master."""
+    """Server memory usage in bytes. For a Redis Cluster, the fullest master is used."""
 
     used: int
     limit: int
@@ -87,7 +90,7 @@ class Memory(NamedTuple):
 
 
 def figures_of(round_: Round, before: Baseline) -> dict[str, Figures]:
-    """Return the figures of each queue that a round has read."""
+    """Return the metrics for each queue read during a check."""
     return {
         name: Figures(
             queue.after.held or queue.after.waiting,
@@ -110,7 +113,7 @@ def _oldest(queue: QueueSamples, activity: QueueActivity | None, now: float) -> 
 def _finished(
     queue: QueueSamples, activity: QueueActivity | None, mark: QueueMark | None, now: float
 ) -> tuple[int, int, float]:
-    """Return the jobs that completed and failed since the last round, and the time counted."""
+    """Return the completed count, failed count and elapsed time since the previous check."""
     if mark is None or activity is None or now <= mark.ended:
         return 0, 0, 0.0
     seconds = max(0.1, round(now - mark.ended, 1))
@@ -127,7 +130,7 @@ def _finished(
 
 
 def memory_of(round_: Round) -> Memory | None:
-    """Return the memory of the fullest master; None if the round could not read it."""
+    """Return the fullest master's memory usage, or None if it could not be read."""
     readings = (
         Memory(master.number("used_memory"), master.number("maxmemory"))
         for master in round_.masters
@@ -141,7 +144,7 @@ def memory_of(round_: Round) -> Memory | None:
 
 
 class History:
-    """The file `history.db`. Each call has a connection of its own, so any thread may read.
+    """The `history.db` database. Each call opens its own connection, so any thread can read.
 
     Args:
         path: The file.
@@ -189,7 +192,7 @@ class History:
         memory: Memory | None,
         notices: Sequence[Notice] = (),
     ) -> None:
-        """Add a round, and delete what has become too old."""
+        """Record the results of a check and delete expired data."""
         kept = sorted(queues.items(), key=lambda item: -item[1].waiting)[:MOST_QUEUES]
         with self._opened() as database:
             for span, step in STEPS.items():
@@ -208,10 +211,10 @@ class History:
             )
 
     def queue(self, name: str, span: int, now: float) -> list[tuple[int, Figures | None]]:
-        """Return the points of a queue in a span of `STEPS`, oldest first; None begins a gap."""
+        """Return a queue's data points for a time span, oldest first. None marks a gap."""
         step = STEPS[span]
         starts = range(int((now - span) // step + 1) * step, int(now) + 1, step)
-        # Naming each start lets SQLite seek the rows, which are ordered by time for the writer.
+        # Rows are ordered by time for fast writes, so list each timestamp to let SQLite seek.
         query = (
             f"SELECT * FROM queues WHERE span = ? AND name = ? AND at IN ({'?,' * len(starts)} 0)"  # noqa: S608
         )
@@ -220,7 +223,7 @@ class History:
         return self._with_gaps([(row[1], Figures(*row[3:])) for row in rows], step)
 
     def memory(self, span: int, now: float) -> list[tuple[int, Memory | None]]:
-        """Return the points of the server's memory, as `queue` does."""
+        """Return memory data points for a time span, oldest first. None marks a gap."""
         query = "SELECT at, used, maximum FROM memory WHERE span = ? AND at > ? ORDER BY at"
         with self._opened() as database:
             rows = database.execute(query, (span, now - span)).fetchall()
@@ -259,7 +262,8 @@ class History:
     ) -> list[tuple[int, _Point | None]]:
         series: list[tuple[int, _Point | None]] = []
         for at, point in points:
-            # Rounds drift against the steps, so one step may stay empty without a round missing.
+            # Checks drift relative to the buckets, so one empty bucket does not imply a missed
+            # check.
             if series and at - series[-1][0] > step + 1.5 * self._every:
                 series.append((series[-1][0] + step, None))
             series.append((at, point))

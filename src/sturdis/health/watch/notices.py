@@ -1,4 +1,4 @@
-"""Notices, the items that `watch` sends, and how urgent each is."""
+"""Defines the notifications that `watch` sends, and their urgency."""
 
 import hashlib
 from collections.abc import Sequence
@@ -35,7 +35,7 @@ SETTLED = "The backup no longer lists these jobs as missing."
 LAPSED = "No recovery was seen. This has lasted so long that it is now treated as intended."
 STOPPED = "Any jobs that were deleted are still missing, unless you have restored them."
 
-# The values of `outcome` in JSON. Programs compare them, so they stay as they were released.
+# Values of the JSON `outcome` field. Other programs depend on them, so they must not change.
 RESOLVED = "Resolved"
 RESTORED_OR_ACKNOWLEDGED = "Restored or given up"
 ENDED_BY_LOSS = "Ended by a loss of jobs"
@@ -54,7 +54,7 @@ DOUBTFUL_ENDS = {
     STOPPED: DROPPED,
     **dict.fromkeys((NOT_FETCHED, NOT_COMPLETED, STILL_PAUSED), UNCONFIRMED),
 }
-"""The outcome of a finding that ends without a fix, by its note."""
+"""Maps a closing note to its outcome, for findings that end without a confirmed fix."""
 
 _OUTCOMES_OF_STORED_NOTES = {
     "It ended when jobs of the queue were deleted or lost, so it may not be cured.": ENDED_BY_LOSS,
@@ -63,7 +63,7 @@ _OUTCOMES_OF_STORED_NOTES = {
     "No job is waiting any more, but the queue is still paused.": UNCONFIRMED,
     "The jobs are back, or somebody has accepted their loss.": RESTORED_OR_ACKNOWLEDGED,
 }
-"""For the resolutions that earlier versions stored without an outcome."""
+"""Outcomes for resolved notices that earlier versions stored with only a note."""
 
 _LABELS = {
     RESOLVED: "Resolved",
@@ -73,7 +73,7 @@ _LABELS = {
     IN_BACKOFF: "Resolved, but jobs are still in backoff",
     ANOTHER_IS_OPEN: "Partly resolved",
 }
-"""How a message begins for each outcome. Without evidence of a fix, an alert is only closed."""
+"""The headline prefix for each outcome. All other outcomes use "Alert closed"."""
 
 
 class Notice(Struct, frozen=True):
@@ -81,24 +81,24 @@ class Notice(Struct, frozen=True):
 
     kind: Kind
     at: float
-    """When `watch` learned of it, in seconds since the epoch."""
+    """When `watch` detected it, in seconds since the epoch."""
     finding: Diagnosis
     """The finding, with `since` set. An event happened between `since` and `at`."""
     note: str = ""
     lost_jobs: int = 0
-    """The number of jobs that an event lost."""
+    """The number of jobs lost in the event."""
     outcome: str = ""
     """How a finding has ended, in a few words; see `ending`."""
     retry: str = ""
-    """The advice for the jobs that a resolved finding has left behind; may be empty."""
+    """Advice for jobs that still need attention after the finding is resolved, if any."""
     is_escalation: bool = False
     """Whether the finding was sent before, and is now more urgent or affects more."""
     incident: str = ""
-    """The key of the finding that opened its incident, whose explanation may have changed since."""
+    """The key of the finding that opened the incident. The diagnosed cause may change later."""
     recovery: str = ""
-    """For a resolution, what is true now: `Redis is reachable again`."""
+    """The recovery message of a resolved notice, such as `Redis is reachable again`."""
     queue_state: str = ""
-    """For a resolution, a sentence with the current counts of its queue."""
+    """A sentence with the queue's current job counts, for resolved notices."""
 
     @property
     def resolution_headline(self) -> str:
@@ -108,7 +108,7 @@ class Notice(Struct, frozen=True):
 
     @property
     def key(self) -> str:
-        """What identifies its finding across rounds and messages."""
+        """The key that identifies the finding across checks and messages."""
         return self.incident or key_of(self.finding)
 
     @property
@@ -152,7 +152,7 @@ class Notice(Struct, frozen=True):
 
 
 def _commands_first(advice: str) -> str:
-    """Return advice in the released form of `retry`: lines of `COMMAND    what it does`."""
+    """Format advice for the JSON `retry` field, with each command before its description."""
     lines = []
     for step in advice_steps(advice):
         purpose, *commands = step.split(f"\n{COMMAND_INDENT}")
@@ -163,30 +163,30 @@ def _commands_first(advice: str) -> str:
 def is_problem(finding: Diagnosis) -> bool:
     """Return whether a finding is a current problem, rather than a risky setting.
 
-    Doctor calls a stopped backup a risk, since no job is harmed yet. Here it is a problem, because
-    something that worked has broken.
+    Doctor classifies a stopped backup as a risk, since no job is affected yet. Here it counts as a
+    problem, because something that used to work has broken.
     """
     return finding.is_wrong_now or finding.id not in SETTINGS
 
 
 def is_alarm(finding: Diagnosis) -> bool:
-    """Return False for a finding that harms nothing now or later, and so goes into the digest."""
+    """Return whether a finding needs an alert. Harmless findings go into the digest."""
     is_minor = finding.severity is Severity.MINOR and not finding.is_wrong_now
     return not is_minor or finding.id in SETTINGS | RISKS
 
 
 def symptom_of(finding: Diagnosis) -> str:
-    """Return `WAITING` or `FAILING` for a finding on the flow of a queue's jobs; else its id."""
+    """Return `WAITING` or `FAILING` if either applies, or else the finding ID."""
     return _SYMPTOMS.get(finding.id, finding.id) if finding.queue else finding.id
 
 
 def urgency(finding: Diagnosis) -> int:
-    """Return 1 to 3 for a standing risk, and 4 to 6 for a problem."""
+    """Return the urgency: 1 to 3 for a configuration warning, and 4 to 6 for a problem."""
     return len(RANKS) * (1 + is_problem(finding)) - RANKS.index(finding.severity)
 
 
 def key_of(finding: Diagnosis) -> str:
-    """Return the key that identifies a finding across rounds.
+    """Return the key that identifies a finding across checks.
 
     For a queue the key omits the node, since a queue may move to another master.
     """
@@ -196,7 +196,7 @@ def key_of(finding: Diagnosis) -> str:
 
 
 def short_place(finding: Diagnosis) -> str:
-    """Return a finding's queue as users name it, or else its node; empty for the whole server."""
+    """Return a finding's short queue name or node, or an empty string if it has neither."""
     if finding.prefix is None:
         return finding.place or finding.node
     return Queue(finding.prefix, finding.queue, finding.db).short

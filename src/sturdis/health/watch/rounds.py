@@ -24,12 +24,12 @@ NEED_WHOLE_LISTS = ids_with(Trait.NEEDS_WHOLE_LISTS)
 NEED_ALL_KEYS = ids_with(Trait.NEEDS_ALL_KEYS)
 
 LONG_LIST = 2_000
-"""The list length from which a round reads only a sample: one page of `access/bullmq/lists.py`."""
+"""Lists at least this long are only sampled. This is one page in `access/bullmq/lists.py`."""
 
 SOME_KEYS, SOME_JOBS = "not all keys were checked", "its lists were not read"
 
 SAMPLED = frozenset({SOME_KEYS, SOME_JOBS})
-"""The blind spots that come from sampling, and that a check of all keys removes."""
+"""Blind spots caused by sampling, which a full key scan eliminates."""
 
 ESTIMATES = frozenset({"keys.expiry"})
 """Checks that extrapolate from random keys. On a healthy server they can be inconclusive."""
@@ -51,11 +51,11 @@ class Round(Struct, frozen=True, dict=True):
     certain: frozenset[tuple[str, str]] = frozenset()
     """The symptom and queue of each finding that needs no second round to confirm it."""
     unusual: Sequence[Diagnosis] = ()
-    """The findings that belong into the digest."""
+    """The findings to include in the digest."""
     affected: Mapping[str, Sequence[AffectedJobs]] = {}
-    """The jobs that incidents made fail, by queue."""
+    """The jobs that failed because of an incident, by queue."""
     suspected: Sequence[Diagnosis] = ()
-    """What doctor would call critical in the queues that it did not examine."""
+    """Suspected critical findings in queues that doctor did not examine."""
 
     @cached_property
     def queues(self) -> Mapping[str, QueueSamples]:
@@ -93,7 +93,7 @@ class Round(Struct, frozen=True, dict=True):
 
     @cached_property
     def is_stopped(self) -> bool:
-        """Whether the server refuses writes, so that no queue can move."""
+        """Whether the server rejects writes, which blocks all queues."""
         return any(finding.id in STOPS_WRITES for finding in self.diagnoses.found)
 
     @cached_property
@@ -113,7 +113,7 @@ class Round(Struct, frozen=True, dict=True):
         return frozenset(spots | self._spots_of_queue(finding) if finding.queue else spots)
 
     def harmless_spots(self, finding: Diagnosis) -> frozenset[str]:
-        """Return the blind spots despite which this round detected `finding`."""
+        """Return the blind spots that did not prevent this check from detecting `finding`."""
         # Key sampling is the exception: the next sample has other keys, and may miss it.
         return self.blind_spots(finding) - ({SOME_KEYS} if finding.id in NEED_ALL_KEYS else set())
 

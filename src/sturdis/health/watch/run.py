@@ -1,4 +1,4 @@
-"""`sturdis watch`: examine a target in rounds, and notify of what has changed."""
+"""Implements `sturdis watch`, which checks a server periodically and reports changes."""
 
 import gc
 import threading
@@ -62,10 +62,10 @@ EVERY, EVERY_IF_BILLED = 60.0, 900.0
 EVENTS_KEPT = 100
 
 SAME_LOSS_ROUNDS = 10
-"""For this many rounds after a loss event, the archiver's report of it is not sent as well."""
+"""Suppress the backup process's duplicate report of a data loss for this many checks."""
 
 FULL_CHECK_PAUSE, FUTILE_CHECK_PAUSE = 30, 360
-"""Minimum rounds between checks of all keys: after a complete one, and after a timeout."""
+"""Minimum rounds before the next full key scan, after a completed scan and after a timeout."""
 
 ARCHIVE_SECONDS = 600
 """How long the archive's summary is cached. Any notice refreshes it."""
@@ -76,13 +76,13 @@ class Settings:
     """The options of `watch`."""
 
     every: float | None = None
-    """Seconds between the starts of rounds; None: `EVERY`, or `EVERY_IF_BILLED`."""
+    """The check interval in seconds. Defaults to `EVERY` or `EVERY_IF_BILLED`."""
     notify: Sequence[str] = field(default=(), repr=False)
     heartbeat: str | None = field(default=None, repr=False)
     state: Path | None = None
     """The state folder; None uses one for this target in the user's state directory."""
     archive: str | None = None
-    """The backup's store; None uses that of the running `up`, if it has one."""
+    """The backup location. Defaults to the local server's backup location, if it has one."""
     ignore: Sequence[str] = ()
     repeat: float = 4 * 3600.0
     """Seconds between reminders of a critical finding."""
@@ -91,16 +91,16 @@ class Settings:
     """The target's name in the state and in JSON; if empty, its address."""
     deployment: Deployment = field(default_factory=Deployment)
     expect: Sequence[str] = ()
-    """What is expected of queues, as `QUEUE:KEY=VALUE`, beside what the spec expects."""
+    """Per-queue rules as `QUEUE:KEY=VALUE`, in addition to the rules in the config file."""
     spec_error: str = ""
-    """What is wrong with the file that `expect` and `ignore` were taken from."""
+    """The error, if any, in the config file that `expect` and `ignore` came from."""
 
     def heartbeat_hook(self) -> Webhook | None:
-        """Return where the heartbeat goes; errors as for `destinations`."""
+        """Return the heartbeat webhook, if configured. Raise `UsageError` for an invalid URL."""
         return Webhook(self.heartbeat, "the heartbeat URL") if self.heartbeat else None
 
     def destinations(self) -> list[Destination]:
-        """Return where messages go.
+        """Create a destination for each distinct notification URL.
 
         Raises:
             UsageError: `usage`: a URL is invalid.
@@ -117,7 +117,7 @@ class View(Struct, frozen=True):
     at: float | None = None
     """When the round ended; None until the first one has."""
     findings: Sequence[Diagnosis] = ()
-    """The open findings, worst first: this round's, and notified ones not yet resolved."""
+    """The open findings, worst first, including unresolved alerts from earlier checks."""
     unconfirmed: frozenset[Diagnosis] = frozenset()
     """The open findings that this round did not detect."""
     unseen: Sequence[str] = ()
@@ -147,11 +147,11 @@ class View(Struct, frozen=True):
     unalerted: Sequence[Diagnosis] = ()
     """Doctor's critical findings of the last check that have not raised an alert."""
     expected_commands: int = 0
-    """An estimate of the commands per round on average; 0 until the server has answered."""
+    """The estimated average number of commands per check, or 0 until the server responds."""
 
 
 class Watcher(AbstractContextManager["Watcher"]):
-    """Watches one target. Other threads may read `view`, and call the readers of `history`.
+    """Monitors one server. Other threads may safely read `view` and `history`.
 
     Args:
         target: As for `doctor`.
@@ -214,7 +214,10 @@ class Watcher(AbstractContextManager["Watcher"]):
         self._close()
 
     def run(self, stop: threading.Event, done: Callable[[View], None] = lambda _view: None) -> None:
-        """Make rounds until `stop` is set, and call `done` after each; errors as for `round`."""
+        """Run checks until `stop` is set, calling `done` after each.
+
+        Raises the same errors as a single check.
+        """
         while not stop.is_set():
             end = time.monotonic() + self._every
             done(self.round())
@@ -390,7 +393,7 @@ class Watcher(AbstractContextManager["Watcher"]):
         return False
 
     def _plan_full_check(self, round_: Round) -> None:
-        """Have the next round check all keys if a finding cannot end otherwise."""
+        """Schedule a full key scan if an open finding cannot be resolved without one."""
         state = self._state
         state.full_check_in = max(0, state.full_check_in - 1)
         if state.checks_all_keys:
@@ -411,22 +414,22 @@ class Watcher(AbstractContextManager["Watcher"]):
 
 @dataclass(frozen=True)
 class Target:
-    """The watched server, with the settings that come from its spec or its `up`."""
+    """The monitored server, with settings from the config file or the local server."""
 
     request: TargetRequest | ClusterRequest
     name: str
     commands: Commands
     spec: Spec
     archive: str = ""
-    """The backup store of its `up`; empty if there is none."""
+    """The local server's backup location, or an empty string if there is none."""
     key_files: Sequence[str] = ()
-    """The files with the encryption keys of that store."""
+    """The encryption key files for the backup."""
     is_billed: bool = False
     unconfirmed: ResolvedTarget | None = None
-    """Set until a login has shown whether the word before the @ is a user or a password."""
+    """Set until a login shows whether the URL's only credential is a username or a password."""
 
     def with_user(self) -> "Target":
-        """Return the target with its user in the commands; unchanged if the login fails."""
+        """Return a copy whose suggested commands include the username, or self if login fails."""
         if self.unconfirmed:
             with suppress(SturdisError):
                 commands = enter(self.unconfirmed).commands
@@ -439,7 +442,7 @@ class Target:
 
 
 def pinned(request: TargetRequest | ClusterRequest, spec: Spec | None) -> Target:
-    """Resolve a target once, so that every round reaches the same server even if `up` ends."""
+    """Resolve a target once, so that its address stays fixed even if the local server exits."""
     if isinstance(request, ClusterRequest):
         from sturdis.access.kubernetes.api import connect
         from sturdis.model.spec.load import load_spec

@@ -1,4 +1,4 @@
-"""What `watch` remembers from round to round, and the folder that keeps it across restarts."""
+"""The state that `watch` keeps between checks, and its storage on disk."""
 
 import hashlib
 import os
@@ -36,7 +36,7 @@ class State(Struct):
     withheld: list[Notice] | None = None
     """The notices held back by the current silence; None outside a silence."""
     incidents: dict[str, dict[str, str]] = {}
-    """For each pager, by the digest of its URL: the keys of the incidents that may be open."""
+    """The keys of possibly open incidents, by the hash of each pager's URL."""
     settled_rounds: int = 0
     """The number of rounds that read all queues, capped at `dispatch.SETTLING_ROUNDS`."""
     heartbeat_failure: str = ""
@@ -65,7 +65,8 @@ def default_folder(target: str) -> Path:
 
 def name_beside_up(server: UpServer) -> str:
     """Return the name under which `up --watch` identifies its server, based on the data folder."""
-    # Named by its folder, since the port may change. With sentinels, so may the master's subfolder.
+    # Use the data directory, since the port may change. With Sentinel, use its parent, since the
+    # master may change too.
     return f"the server in {Path(server.data).parent if server.sentinels else server.data}"
 
 

@@ -79,7 +79,7 @@ class _ServerView:
         self._history = {entry.name for entry in manifest.entries if entry.kind is FileKind.HISTORY}
 
     def last_number(self, *, is_base: bool) -> int:
-        """Return the number that the server's next base or increment follows."""
+        """Return the sequence number of the latest base or incremental file, or 0 if none."""
         if is_base:
             return self._base.sequence if self._base else 0
         return self._increments[-1].sequence if self._increments else 0

@@ -18,7 +18,7 @@ class AofLocation(Struct, frozen=True):
     manifest: str
     """The manifest's file name."""
     server: Server
-    """The server's release, with the path of the running binary."""
+    """The server's version and the path of its binary."""
 
 
 class CopyProgress(Struct, frozen=True):

@@ -40,7 +40,7 @@ class Holding(Struct, frozen=True):
     was_master: bool = False
     """Whether it was master. Its writes after the stamp may then exist on no other member."""
     problem: str = ""
-    """Why it is damaged or unseen."""
+    """Why the data is damaged or could not be checked."""
 
     @property
     def stamped(self) -> tuple[int, int]:
@@ -109,7 +109,7 @@ def elect(holdings: Sequence[Holding], named: int | None) -> int | None:
 
 
 def named_master(views: Sequence[tuple[int, Place]]) -> Place | None:
-    """Return the master that the sentinels name; None if none of them names one.
+    """Return the master reported by the sentinels, or None if none of them reports one.
 
     The latest failover counts, even if only one sentinel knows of it yet. Within an epoch most
     sentinels decide, and then the first. model/render/scripts/master.sh does the same in pods.

@@ -35,7 +35,7 @@ class StoredData(Struct, frozen=True):
     """A snapshot or an AOF found in a folder."""
 
     name: str
-    """Path relative to the folder; for a multi-part AOF, that of the manifest."""
+    """The path relative to the directory. For a multi-part AOF, this is the manifest path."""
     written: int
     """Unix time of the last write, or of the start of a snapshot; 0 if unknown."""
     keys: int | None = None
@@ -90,7 +90,7 @@ def copy_names(path: str) -> Iterator[str]:
 
 
 def refuse_running(found: FolderSurvey, again: str) -> None:
-    """Refuse a folder with a running server; `again` is the command to type once it has stopped.
+    """Fail if a server is using the directory. `again` is the retry command to suggest.
 
     Raises:
         DataError: `data.locked`.
@@ -157,7 +157,7 @@ def save_first(found: FolderSurvey) -> str:
 
 
 def refuse_other_forms(found: FolderSurvey, then: str = "") -> None:
-    """Refuse data that a server would ignore and start empty, or would convert.
+    """Reject data in a format that a server would ignore or convert on startup.
 
     Only for a folder without a manifest at `USUAL`: data in other forms is not used beside one.
     `then` is what to type after the conversion; by default, `up`.

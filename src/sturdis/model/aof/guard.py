@@ -20,7 +20,7 @@ from sturdis.model.commands import PLAIN, shell_command
 from sturdis.text import units
 
 MAX_CUT = 1 << 20
-"""Most bytes of commands or zeros truncated without asking; BullMQ's longest MULTI had 247 KB."""
+"""The maximum number of bytes truncated automatically. BullMQ's longest MULTI was 247 KB."""
 
 FOLDER = "appendonlydir"
 CUT_FOLDER = "cut"
@@ -57,7 +57,7 @@ class CutTail(Struct, frozen=True):
 
 
 class GuardResult(Struct, frozen=True):
-    """The changes that the guard made before a start."""
+    """The changes made by the startup AOF check."""
 
     cut: CutTail | None
     kept: str
@@ -167,7 +167,7 @@ NO_RDB = (
 
 
 def lost_base(path: str, why: str = NO_RDB) -> DataError:
-    """Return the error that a base is corrupt; one without an RDB header would load as empty."""
+    """Build the error for a corrupt base file. Without an RDB header it would load as empty."""
     return DataError(
         "data.corrupt",
         f"the base file {path} is damaged",
@@ -178,7 +178,7 @@ def lost_base(path: str, why: str = NO_RDB) -> DataError:
 
 
 def newer_base(folder: str, why: str) -> DataError:
-    """Return the error that a base uses an unknown format; it may well be intact."""
+    """Build the error for a base file that may be intact but uses an unknown format."""
     return DataError(
         "data.newer_server",
         f"the base file in {folder} was written by a newer server",
@@ -259,7 +259,7 @@ def _refuse_truncation(code: str, path: str, scan: Scan, why: str) -> DataError:
 
 
 def _or_repair(aof_directory: str) -> str:
-    """Return the end of advice that began with a manual fix: repair instead, then start."""
+    """Return advice to repair and restart, as an alternative to a manual fix."""
     return f"Or repair the directory:\n  {_repair(aof_directory)}\n{START_AGAIN}"
 
 

@@ -117,7 +117,7 @@ class Manifest(Struct, frozen=True):
         return (*((self.base,) if self.base else ()), *self.increments)
 
     def write(self) -> bytes:
-        """Return the text as servers write it."""
+        """Serialize the manifest in the format that Redis writes."""
         return b"".join(map(_format_entry, self.entries))
 
 

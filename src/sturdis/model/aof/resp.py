@@ -12,7 +12,7 @@ from functools import cache
 from msgspec import Struct
 
 Words = Sequence[bytes]
-"""A command, its name first."""
+"""A command name followed by its arguments."""
 
 CRLF = b"\r\n"
 
@@ -55,7 +55,7 @@ They could grant access, run a program, or send the data elsewhere.
 
 
 def is_never_written(name: bytes) -> bool:
-    """Return whether a server may take an upper-case name for one of `NEVER_WRITTEN`.
+    """Return whether a server could interpret an uppercase name as a forbidden command.
 
     Servers compare names only up to a NUL byte, if their hashes collide.
     """
@@ -68,7 +68,7 @@ SHORT_ARGUMENT = 99
 """Longest argument that `short_commands` matches, in bytes; keys with two UUIDs are shorter."""
 
 SHORT_COMMAND = 14
-"""Most arguments that `short_commands` matches: as many as BullMQ's HMSET of a job has."""
+"""The maximum argument count of a short command, chosen to fit BullMQ's HMSET of a job."""
 
 
 @cache
@@ -122,10 +122,10 @@ def _lengths_from(ten: int) -> list[bytes]:
 MULTI, EXEC = b"*1\r\n$5\r\nMULTI\r\n", b"*1\r\n$4\r\nEXEC\r\n"
 
 OWN_FLUSH = b"aSYNC"
-"""The option ASYNC as `restore --replace` spells it when it drops data that it has replaced.
+"""A distinctive spelling of ASYNC that marks flushes sent by `restore --replace`.
 
-Servers ignore the case and pass it on, so a reader of the stream knows that this is no accident.
-"""
+Servers ignore the case but replicate it unchanged, so a reader of the stream can tell that the
+flush was intentional."""
 
 
 class Span(Struct, frozen=True):

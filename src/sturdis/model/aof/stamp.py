@@ -18,7 +18,7 @@ CODE = f"#!lua name={LIBRARY}\nredis.register_function('{LIBRARY}', function() r
 """The library without its stamp; a server refuses one that has no function."""
 
 PREFIX = f"-- sturdis-position {formats.FIRST}"
-"""Begins the line of the stamp."""
+"""The prefix of the line that holds the stamp."""
 
 HISTORY_DIGITS = 12
 """Length of the shortened replication ID."""

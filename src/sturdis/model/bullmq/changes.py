@@ -24,7 +24,7 @@ class Change(Struct, omit_defaults=True, gc=False):
     parts: dict[str, list[str]] | None = None
     """The job's extra keys, such as its logs, by their field names in an export."""
     place: str | None = None
-    """Its score, which is empty in a list; None if it was not seen in its state."""
+    """The job's score: empty for a list, or None if the job was not found in its state."""
 
 
 def fold(events: Iterable[Event], *, is_bull: bool = False, details: bool = True) -> list[Change]:
@@ -68,6 +68,6 @@ def of_older_jobs(changes: Iterable[Change], until: str = "") -> tuple[dict[str,
 
 
 def ended(events: Iterable[Event]) -> frozenset[bytes]:
-    """Return the jobs from before some events that have finished or were removed in them."""
+    """Return the IDs of pre-existing jobs that finished or were removed in these events."""
     last, _reused = of_older_jobs(fold(events, details=False))
     return frozenset(to_bytes(job) for job, change in last.items() if change.state in ENDS)

@@ -1,4 +1,4 @@
-"""The connection that BullMQ's producers and workers need, ready to paste.
+"""Generates ready-to-paste connection code for BullMQ producers and workers.
 
 Its settings keep jobs going while the server restarts or moves: docs/workers.md#the-connection.
 """
@@ -54,15 +54,15 @@ class Login(Struct, frozen=True):
     sentinels: Sentinels | None = None
     """The sentinels, if any. `address` is then their current master."""
     open_sentinels: bool = False
-    """Whether the sentinels were seen to need no login, whatever the master needs."""
+    """Whether the sentinels are known to accept connections without authentication."""
     cluster: tuple[Address, ...] = ()
     """Seed nodes, if the server is a Redis Cluster."""
     notes: tuple[str, ...] = ()
-    """Warnings for the user, such as what could not be seen of the server."""
+    """Warnings for the user, such as server details that could not be checked."""
     is_assumed: bool = False
     """Whether the topology could not be determined, so that a single server is assumed."""
     longest_script: int = 0
-    """Seconds for which the deployment's sentinels let a master be busy; 0: none, or not known."""
+    """How many seconds the sentinels allow a master to be busy, or 0 if unknown or unset."""
 
     @property
     def silent_seconds(self) -> int:
@@ -262,12 +262,12 @@ def typescript(login: Login) -> str:
 
 
 def javascript(login: Login) -> str:
-    """Return the same as `typescript`, without the defaults that only give types."""
+    """Return the connection code as JavaScript, without the defaults used only for typing."""
     return typescript(login).replace("(times = 1)", "(times)").replace(" = new Error())", ")")
 
 
 def commonjs(login: Login) -> str:
-    """Return the same as `javascript`, with `require` for `import`."""
+    """Return the connection code as CommonJS, using `require` instead of `import`."""
     imports = re.compile(r"^import (\{.*?\}) from ('.*?');", re.MULTILINE)
     return imports.sub(r"const \1 = require(\2);", javascript(login))
 
@@ -299,7 +299,7 @@ def _node_tls(tls: Tls) -> str:
 def _node_sentinel_options(
     sentinels: Sentinels, login: Login, credentials: dict[str, str]
 ) -> dict[str, str]:
-    """Return the options of ioredis that name the sentinels, as code."""
+    """Return the ioredis Sentinel options, with JavaScript source as values."""
     listed = "".join(f"    {_node_endpoint(node)},\n" for node in sentinels.addresses)
     options = {"sentinels": f"[\n{listed}  ]", "name": _js_string(sentinels.master_name)}
     if not login.open_sentinels:
@@ -317,7 +317,7 @@ ERRORS = ("BusyLoadingError", "ConnectionError", "TimeoutError")
 is wrong after a failover by sentinels: docs/workers.md#sentinel."""
 
 OF_PYTHON = {"path": "unix_socket_path"}
-"""Options that redis-py calls by another name than ioredis."""
+"""Maps ioredis option names to their redis-py equivalents, where they differ."""
 
 
 def python(login: Login) -> str:
@@ -409,7 +409,7 @@ def _sentinels_in_python(sentinels: Sentinels, login: Login) -> str:
 
 
 def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, str]:
-    """Return the options of ioredis that name one server and its database, as code."""
+    """Return the ioredis address and database options, with source code as values."""
     address = login.address
     if login.sentinels or login.cluster:
         endpoint = {}
@@ -421,7 +421,7 @@ def _endpoint_options(login: Login, quoted: Callable[[str], str]) -> dict[str, s
 
 
 def variables(login: Login) -> str:
-    """Return the address as variables: for a shell, or for the containers of workers."""
+    """Render the address as environment variables for a shell or a Kubernetes container."""
     if not login.secret:
         lines = [f"{URL_VARIABLE}={shell_command(str(login.address))}"]
         if login.sentinels:

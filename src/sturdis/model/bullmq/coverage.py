@@ -1,4 +1,4 @@
-"""How much of a server a search for queues has seen."""
+"""Tracks how much of a server was covered by a search for queues."""
 
 from collections.abc import Sequence
 
@@ -24,7 +24,7 @@ class Coverage(Struct, frozen=True):
     nodes: int = 1
     """The masters of a Redis Cluster; 1 for any other server."""
     nodes_searched: int = 1
-    """Nodes that answered throughout."""
+    """The number of nodes that responded for the whole search."""
     unread: int = 0
     """Number of candidate queues that were not read, for lack of time or permission."""
     failures: tuple[str, ...] = ()
@@ -39,7 +39,7 @@ class Coverage(Struct, frozen=True):
 
     @property
     def lacks_nodes(self) -> bool:
-        """Whether a server did not answer, which more time would not have changed."""
+        """Whether a node was unreachable, so that a longer search would not have helped."""
         return self.nodes_searched < self.nodes or self.has_unlisted_nodes
 
     @property

@@ -1,4 +1,4 @@
-"""Decides which release of BullMQ's scripts works on a queue, from its version and its keys.
+"""Infers which BullMQ version's scripts a queue uses, from its recorded version and keys.
 
 Ports of BullMQ run the scripts of a release for Node, but write their own version or none: the .NET
 port writes `bullmq:1.1.0` and runs those of BullMQ 6.
@@ -12,27 +12,28 @@ KNOWN = (3, 4, 5, 6)
 """Major releases whose scripts were compared with ours."""
 
 FIRST_TO_TELL = {3: 16, 4: 18, 5: 21}
-"""Per major release, the first minor release for Node that records its version. A lower one in
-a queue is therefore that of a port."""
+"""For each major version, the first Node minor version that records itself in the queue.
+
+A lower recorded version must therefore come from a port."""
 
 
 class Traces(Struct, frozen=True):
     """Keys and fields that reveal which major release of BullMQ has worked on a queue."""
 
     has_marker: bool = False
-    """The sorted set `marker`, since 5."""
+    """Whether the `marker` sorted set exists (BullMQ 5 and later)."""
     has_priority: bool = False
-    """The sorted set `priority`, until 3."""
+    """Whether the `priority` sorted set exists (BullMQ 3 and earlier)."""
     has_priority_counter: bool = False
-    """The string `pc`, since 4."""
+    """Whether the `pc` counter exists (BullMQ 4 and later)."""
     has_short_fields: bool = False
-    """A most recently finished job has the field `atm`, since 5."""
+    """Whether a recently finished job has the `atm` field (BullMQ 5 and later)."""
     has_long_fields: bool = False
-    """A most recently finished job has the field `attemptsMade`, until 4."""
+    """Whether a recently finished job has the `attemptsMade` field (BullMQ 4 and earlier)."""
     has_paused_list: bool = False
-    """Jobs are in `paused`, until 5."""
+    """Whether the `paused` list has jobs (BullMQ 5 and earlier)."""
     waits_while_paused: bool = False
-    """Jobs of a paused queue are in `wait`, since 6."""
+    """Whether a paused queue keeps its jobs in `wait` (BullMQ 6 and later)."""
 
 
 def major_of(version: str) -> int:
@@ -67,12 +68,12 @@ def possible_releases(version: str, traces: Traces) -> tuple[int, ...]:
 
 
 def for_jobs(possible: Sequence[int], *, is_paused: bool) -> int:
-    """Return the release whose job layout suits all `possible` releases; 0 if none does."""
+    """Return a version whose job layout works for all `possible` versions, or 0."""
     if len(possible) == 1:
         return possible[0]
     return 6 if tuple(possible) == (5, 6) and not is_paused else 0
 
 
 def for_pausing(possible: Sequence[int]) -> int:
-    """Return the release whose way of pausing suits all `possible` releases; 0 if none does."""
+    """Return a version whose pause mechanism works for all `possible` versions, or 0."""
     return possible[0] if len(possible) == 1 or KNOWN[-1] not in possible else 0

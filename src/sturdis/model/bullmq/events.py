@@ -1,4 +1,4 @@
-"""The events of a queue: the entries of BullMQ's stream, and what Bull publishes."""
+"""Parses queue events from BullMQ's event stream and Bull's Pub/Sub messages."""
 
 import json
 from collections.abc import Mapping
@@ -31,7 +31,7 @@ class Event(Struct, frozen=True, gc=False):
 
     @property
     def is_cut(self) -> bool:
-        """Whether its values were too large for the server to send, and have only their start."""
+        """Whether the event's values were truncated because they were too large to send."""
         return b"sturdis:cut" in self.fields
 
     @property

@@ -1,4 +1,4 @@
-"""What a team expects of its queues: `--expect QUEUE:KEY=VALUE`, and `expect` in the spec."""
+"""Per-queue rules, from `--expect QUEUE:KEY=VALUE` or `expect` in the config file."""
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,13 +15,13 @@ from sturdis.text.units import parse_duration, printable
 KEYS = ("maxWait", "workers", "failures", "runsEvery", "drained")
 
 CHOICES = {"workers": ("none", "on-demand"), "failures": ("none",), "drained": ("on-purpose",)}
-"""The values of the keys that take no duration."""
+"""The allowed values for rules that do not take a duration."""
 
 START_SECONDS = 900
 """How long a worker that starts on demand may take, unless `maxWait` says otherwise."""
 
 EMPTYING = ("drain", "obliterate")
-"""The accidents that `drained=on-purpose` excuses."""
+"""The bulk deletions that `drained=on-purpose` allows."""
 
 ANY_NAME = ""
 
@@ -48,7 +48,7 @@ class Expectation(Struct, frozen=True):
 
 
 class Statement(Struct, frozen=True):
-    """One `QUEUE:KEY=VALUE`."""
+    """A single `QUEUE:KEY=VALUE` rule."""
 
     queue: str
     """As in `--ignore`: a name under any prefix, or PREFIX:NAME; `*` stands for any text."""
@@ -57,11 +57,11 @@ class Statement(Struct, frozen=True):
     job_name: str = ANY_NAME
 
     def is_about(self, queue: Queue) -> bool:
-        """Return whether the statement's queue pattern matches this queue."""
+        """Return whether the rule's pattern matches this queue."""
         return Rule("*", self.queue).matches([self.key], queue.name, queue.prefix)
 
     def added_to(self, expected: Expectation) -> Expectation:
-        """Return `expected` with this statement applied; an unknown key changes nothing."""
+        """Return `expected` with this rule applied. Unknown keys are ignored."""
         match self.key:
             case "maxWait":
                 return replace(expected, max_wait=parse_duration(self.value))
@@ -78,12 +78,12 @@ class Statement(Struct, frozen=True):
 
 
 class Expectations(Struct, frozen=True):
-    """All statements. Of two about the same queue and key, the later one holds."""
+    """A list of per-queue rules. Later rules override earlier ones for the same queue and key."""
 
     statements: Sequence[Statement] = ()
 
     def of(self, queue: Queue) -> Expectation:
-        """Return what is expected of a queue."""
+        """Return the combined rules for a queue."""
         expected = Expectation()
         for statement in self.statements:
             if statement.is_about(queue):
@@ -91,7 +91,7 @@ class Expectations(Struct, frozen=True):
         return expected
 
     def excuses(self, accident: str, queue: Queue) -> bool:
-        """Return whether a kind of accident, such as `drain`, is intended in a queue."""
+        """Return whether a kind of bulk deletion, such as `drain`, is allowed for a queue."""
         return accident in EMPTYING and self.of(queue).is_drained_on_purpose
 
     def unknown_keys(self) -> Iterator[str]:
@@ -134,7 +134,7 @@ def _statement(text: str) -> Statement:
 
 
 def of_drains(texts: Iterable[str]) -> tuple[str, ...]:
-    """Return those of some valid expectations that concern the backup."""
+    """Return only the `drained` rules, which affect the backup. All rules must be valid."""
     return tuple(text for text in texts if _statement(text).key == "drained")
 
 

@@ -1,4 +1,4 @@
-"""Failed jobs, in groups by the signature of their error."""
+"""Groups failed jobs by their error signature."""
 
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -15,16 +15,16 @@ from sturdis.text.units import counted, lasting, listed, printable, shortened
 NAMES_SHOWN = 3
 
 REDACTION: ContextVar[Callable[[str], str]] = ContextVar("redaction", default=str)
-"""Set while findings are made for others to read, since errors can hold personal data."""
+"""Redacts job errors in findings that will be shared, as errors can contain personal data."""
 
 
 def error_line(error: str, length: int = 60) -> str:
-    """Return what may be shown of a job's error. Every reader passes an error through here."""
+    """Redact and truncate a job's error for display. All readers must use this function."""
     return shortened(REDACTION.get()(headline(error)), length)
 
 
 class FailedJob(NamedTuple):
-    """A job that failed for good."""
+    """A job that failed after all its attempts."""
 
     job: str
     age: float
@@ -97,7 +97,7 @@ def left_out(groups: Iterable[FailureGroup]) -> str:
 
 
 def not_read(jobs: int) -> str:
-    """Return the remark on failed jobs that are in no group, since they were not read."""
+    """Return a note about failed jobs that were not read and therefore not grouped."""
     return (
         f"{counted(jobs, 'more failed job was', 'more failed jobs were')} not read. A retry also "
         "includes unread jobs with the same error"

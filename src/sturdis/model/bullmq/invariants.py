@@ -32,7 +32,7 @@ REMNANT_FIELDS = frozenset({
 _ID_IN_FLOW = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 LEAKS = (Kind.FINISHED_ORPHAN, Kind.REMNANT, Kind.JOB_PARTS)
-"""Kinds of orphaned keys that a repair deletes by default. They must be proven to be a job's."""
+"""Kinds of orphaned keys that a repair deletes by default, if they provably belong to a job."""
 
 
 class JobFields(NamedTuple):
@@ -57,7 +57,7 @@ class JobFields(NamedTuple):
 
 
 class JobFacts(NamedTuple):
-    """All that a queue has under one job id."""
+    """Everything that a queue stores for one job ID."""
 
     fields: JobFields = JobFields()
     states: tuple[str, ...] = ()
@@ -73,11 +73,11 @@ class JobFacts(NamedTuple):
     is_locked: bool = False
     has_lost_parent: bool = False
     are_lists_known: bool = True
-    """Whether the lists were read to their ends."""
+    """Whether the lists were read completely."""
     displaced_to: Queue | None = None
     """The queue name under which the job's hash was found instead, because of `keyPrefix`."""
     is_claimed: bool = False
-    """Whether the keys may be those of a job of another queue."""
+    """Whether the keys may belong to a job in another queue."""
     has_groups: bool = False
     """Whether the queue has keys of BullMQ Pro."""
     displaced_timestamp: bytes = b""
@@ -85,11 +85,11 @@ class JobFacts(NamedTuple):
     rival: Queue | None = None
     """Another queue that lists the same id and would use the same hash."""
     are_rivals_known: bool = True
-    """Whether the lists of all queues that could be a rival were read to their ends."""
+    """Whether the lists of all potentially conflicting queues were read completely."""
     has_failed: bool = False
     """Whether it finished with an error; read only for a job in no state."""
     is_unproven: bool = False
-    """Whether nothing shows that a job had this id; read only for what looks like a leak."""
+    """Whether there is no evidence that a job had this ID. Only set for apparent leaks."""
     has_foreign_keys: bool = False
     """Whether one of its keys has a TTL or foreign content; read only for an apparent leak."""
 
@@ -107,7 +107,7 @@ def judge_job(job: JobFacts) -> Kind | None:
 
 
 def is_counted(job_id: bytes, counter: int) -> bool:
-    """Return whether an id is one of the numbers that a counter has given out."""
+    """Return whether an ID is a number that the counter has already assigned."""
     is_number = job_id.isdigit() and len(job_id) <= ID_DIGITS and not job_id.startswith(b"0")
     return is_number and int(job_id) <= counter
 
@@ -168,7 +168,7 @@ class ChildFacts(NamedTuple):
 
 
 def judge_child(child: ChildFacts) -> Kind | None:
-    """Return why a child will never release its parent; None: it still may."""
+    """Return why a child will never unblock its parent, or None if it still can."""
     if not child.exists or child.has_other_parent:
         return Kind.CHILD_GONE
     if not child.is_finished:

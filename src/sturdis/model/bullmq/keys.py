@@ -1,4 +1,4 @@
-"""The keys of a queue, as BullMQ 3 to 6 and Bull write them; the states of jobs, and their ids."""
+"""Key names, job states and job IDs, as used by Bull and BullMQ 3 to 6."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
@@ -27,16 +27,16 @@ ID_DIGITS = 13
 10^14 on ids are no longer unique."""
 
 LONGEST_ID = 20
-"""Digits of the longest id that counts as a number: as many as 2^64 has."""
+"""The maximum length of a numeric ID, which is the number of digits in 2^64."""
 
 
 class Numbers(NamedTuple):
     """The highest numeric job ids in a set of ids; 0 where there is none."""
 
     given: int
-    """The highest that a counter may have assigned."""
+    """The highest ID that a counter may have assigned."""
     beyond: int
-    """The highest that is too high for a counter: chosen by a user, or damaged."""
+    """The highest ID outside the counter's range, which is either custom or corrupt."""
 
     @classmethod
     def of(cls, ids: Iterable[bytes]) -> "Numbers":
@@ -50,7 +50,7 @@ class Numbers(NamedTuple):
 
 
 class State(Struct, frozen=True):
-    """A state of jobs."""
+    """A job state and its representation in Redis."""
 
     name: str
     """Its name in `getJobCounts`."""
@@ -98,7 +98,7 @@ class Role(Enum):
     METRICS = "metrics"
     EVENTS = "events"
     TRANSIENT = "transient"
-    """Rebuilt by workers or from the jobs, or Sturdis's own."""
+    """Keys that workers can rebuild, that derive from the jobs, or that belong to Sturdis."""
     UNKNOWN = "unknown"
 
 
@@ -152,7 +152,7 @@ RESERVED = frozenset(QUEUE_KEYS) - {b"delay", b"limiter", b"meta-paused", b"prio
 ONLY_OF_BULLMQ = frozenset(
     {b"events", b"marker", b"meta", b"pc", b"prioritized", b"waiting-children"}
 )
-"""Those of `RESERVED` that Bull does not use, and therefore accepts as the id of a job."""
+"""Reserved suffixes that Bull does not use, and therefore accepts as job IDs."""
 
 QUEUE_PARTS = tuple(sorted(suffix.decode() for suffix in QUEUE_KEYS))
 """The suffixes of `QUEUE_KEYS` as text."""
@@ -162,7 +162,7 @@ JOB_PARTS = ("", *sorted(f":{name}" for name in (*PART_TYPES, "lock")))
 
 
 def of_queue(prefix: str, queue: str) -> tuple[str, ...]:
-    """Return the keys of a queue except those of single jobs."""
+    """Return a queue's keys, excluding per-job keys."""
     return tuple(f"{prefix}:{queue}:{part}" for part in QUEUE_PARTS)
 
 

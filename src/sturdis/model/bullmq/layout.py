@@ -1,4 +1,4 @@
-"""Reads the names of keys: which queue, job or scheduler one belongs to. `keys` has the tables.
+"""Maps key names to their queue, job or scheduler, using the tables in `keys`.
 
 A key's suffix is what follows `<prefix>:<queue>:`. Custom job ids may contain colons, so a suffix
 with a colon, such as `order:7:logs`, can always be a job too: only its fields tell.
@@ -39,7 +39,7 @@ _JOB_KEYS: Mapping[bytes, KeyKind] = {
 
 
 def classify(suffix: bytes) -> KeyKind:
-    """Return what a key is by its name alone, which can be wrong if it has a colon.
+    """Classify a key by its suffix alone. The result can be wrong if it contains a colon.
 
     It may be the hash of a job, or of a scheduler named `x:failed`; see also `as_job_key`.
     """
@@ -62,13 +62,13 @@ def as_job_key(suffix: bytes) -> KeyKind | None:
 
 
 def scheduler_of(job_id: bytes) -> bytes:
-    """Return the scheduler in an id of the form `repeat:<scheduler>:<time>`; else nothing."""
+    """Return the scheduler in a `repeat:<scheduler>:<time>` ID, or empty bytes otherwise."""
     match = re.fullmatch(rb"repeat:(.+):[0-9]{13,}", job_id, re.DOTALL)
     return match[1] if match else b""
 
 
 def may_be_job_key(member: bytes) -> bool:
-    """Return whether a name has the form in which flows name a child, `<prefix>:<queue>:<id>`."""
+    """Return whether a name has the `<prefix>:<queue>:<id>` form of a flow's child key."""
     return member.count(b":") > 1
 
 
@@ -80,13 +80,13 @@ def readings(key: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 class Owners:
-    """Finds the queue that a key belongs to; of nested queues, that with the longest name."""
+    """Finds the queue that a key belongs to. For nested queue names, the longest match wins."""
 
     def __init__(self, queues: Iterable[Queue]) -> None:
         self._queues = {queue.base_bytes: queue for queue in queues}
 
     def locate(self, key: bytes) -> tuple[Queue, bytes] | None:
-        """Return the queue and the suffix; None: the key is of none of the queues."""
+        """Return the key's queue and suffix, or None if it belongs to none of the queues."""
         end = len(key)
         while (end := key.rfind(b":", 0, end)) >= 0:
             if queue := self._queues.get(key[:end]):
@@ -95,7 +95,7 @@ class Owners:
 
 
 def next_job_ids(scheduler: bytes, due_ms: int) -> Iterator[bytes]:
-    """Yield the ids that the next job of a member of `repeat` has in the various releases.
+    """Yield the possible IDs of a scheduler's next job across library versions.
 
     Schedulers put their own id into it. Repeatables of Bull and of BullMQ before 5.10 are named
     `name:jobId:endDate:tz:pattern`, and put a digest there.

@@ -134,7 +134,7 @@ _IF_NOT_YOURS = (
 OR_IN_BULLMQ = " or, in BullMQ, removeJobScheduler(id)"
 """The part of a fix that does not apply to a Bull queue."""
 JOB_GONE = "is gone"
-"""Ends the evidence of a stale deduplication key whose job no longer exists."""
+"""The evidence suffix for a stale deduplication key whose job no longer exists."""
 _REMOVE_SCHEDULER = (
     "",
     f"remove the unwanted schedulers with queue.removeRepeatableByKey(key){OR_IN_BULLMQ}",
@@ -417,7 +417,7 @@ class Problem(Struct, frozen=True):
     evidence: str = ""
     """The observed details of the first example."""
     size: int = 0
-    """Bytes that are held outside any state; 0: none, or not measured."""
+    """The size in bytes of data that is in no state, or 0 if none or not measured."""
     related: Queue | None = None
     """The queue of the first failed child, or the other name in a problem with `keyPrefix`."""
     children: tuple[str, ...] = ()

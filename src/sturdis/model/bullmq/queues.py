@@ -42,7 +42,7 @@ LINES = ("wait", "paused")
 
 
 WORKERS_WAIT_IN = ("bzpopmin", "brpoplpush", "blmove")
-"""Blocking commands of workers: of BullMQ 5 and 6, of BullMQ 1 to 4 and Bull, and of some forks."""
+"""Blocking commands used by BullMQ 5-6, by BullMQ 1-4 and Bull, and by some forks."""
 
 
 class Queue(Struct, frozen=True):
@@ -51,11 +51,11 @@ class Queue(Struct, frozen=True):
     prefix: str
     name: str
     db: int | None = None
-    """The database; None: that of the connection."""
+    """The database number, or None for the connection's database."""
 
     @property
     def base(self) -> str:
-        """The beginning of its keys: `bull:mails`."""
+        """The common prefix of the queue's keys, such as `bull:mails`."""
         return f"{self.prefix}:{self.name}"
 
     @property
@@ -89,7 +89,7 @@ class Queue(Struct, frozen=True):
     @overload
     def key(self, part: bytes) -> bytes: ...
     def key(self, part: str | bytes) -> str | bytes:
-        """Return one of its keys."""
+        """Return the full key for a suffix."""
         if isinstance(part, bytes):
             return to_bytes(f"{self.prefix}:{self.name}:") + part
         return f"{self.base}:{part}"
@@ -120,7 +120,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
     has_settings: bool = True
     """Whether it has BullMQ's settings: Bull 3 and flows of BullMQ 3 write none."""
     release: str = ""
-    """The BullMQ that last opened it as a Queue: `6.3.0`; empty: not known."""
+    """The BullMQ version that last opened the queue, such as `6.3.0`, or empty if unknown."""
     is_paused: bool = False
     paused_by: str = ""
     """Who paused it and why, if that was done with Sturdis."""
@@ -131,7 +131,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
     next_jobs: tuple[str, ...] = ()
     """Ids of the next jobs: one without and one with a priority."""
     added_ms: int | None = None
-    """When the first of them was added, Unix time in ms."""
+    """When the first of `next_jobs` was added, in Unix milliseconds."""
     counter: int = 0
     """The last id that was assigned."""
     events: int = 0
@@ -150,7 +150,7 @@ class QueueSnapshot(_KeywordFields, frozen=True):
 
     @property
     def is_of_bull(self) -> bool:
-        """Whether Bull 3 or 4 made it, which has no events stream."""
+        """Whether the queue was created by Bull 3 or 4, which have no event stream."""
         return not (self.has_settings or self.events)
 
     @property
@@ -173,11 +173,11 @@ class QueueFigures(NamedTuple):
     due: int
     """Delayed jobs that are due."""
     added_ms: int
-    """When the next job was added, Unix time in ms; 0: none waits."""
+    """When the next job was added, in Unix milliseconds, or 0 if no job is waiting."""
     failed: int
     """Jobs that failed within `RECENT_SECONDS`, and are kept."""
     completed: int
-    """Jobs that were completed within that time, and are kept."""
+    """The number of retained jobs that completed within `RECENT_SECONDS`."""
     counter: int
     """Jobs that were ever added."""
     counts: dict[str, int]
@@ -185,9 +185,9 @@ class QueueFigures(NamedTuple):
     late_schedulers: int = 0
     """Schedulers whose time has passed, which may be dead."""
     stuck_parents: int | None = None
-    """Parents that no child will release, among the oldest; None: not examined."""
+    """The number of stuck parents among the oldest parents, or None if not checked."""
     dead_schedulers: int | None = None
-    """Schedulers without a next job; None: not examined."""
+    """The number of schedulers without a next job, or None if not checked."""
 
 
 FINISHED = ("completed", "failed")
@@ -195,7 +195,7 @@ FINISHED = ("completed", "failed")
 
 
 def queue_values(queue: Queue) -> dict[str, object]:
-    """Return a queue for JSON."""
+    """Return a queue's identity as a JSON-serializable dict."""
     return {"prefix": queue.prefix, "queue": queue.name, "db": queue.db or 0}
 
 
@@ -216,11 +216,11 @@ class Pause(Struct, frozen=True):
     at: str
     """Date and time in UTC."""
     after: str = ""
-    """The id of the queue's last event before the pause; empty: not known."""
+    """The ID of the queue's last event before the pause, or empty if unknown."""
 
     @property
     def first_event(self) -> str:
-        """Where events after the pause begin, as XRANGE takes it; empty: not known."""
+        """The XRANGE start ID for events after the pause, or an empty string if unknown."""
         try:
             if self.after:
                 return just_after(self.after)  # Redis 6.0 has no exclusive ranges
@@ -236,7 +236,7 @@ class Pause(Struct, frozen=True):
 
 
 def pause_of(field: Reply) -> Pause | None:
-    """Return the note in `PAUSE_FIELD`; None: there is none that this release can read."""
+    """Parse the value of `PAUSE_FIELD`, or return None if it is missing or unreadable."""
     if not isinstance(field, bytes) or formats.version_of(field) > formats.FIRST:
         return None
     try:
@@ -253,7 +253,7 @@ def paused_by(field: Reply) -> str:
 
 
 def named(name: str) -> Queue:
-    """Return the queue that a user names: `mails`, or with its prefix `{b}:mails` or `:mails`.
+    """Parse a queue name such as `mails`, `{b}:mails` or `:mails`.
 
     BullMQ allows no colon in the name itself.
 
@@ -305,7 +305,7 @@ def of_connection(name: str, db: int | None = None) -> set[Queue]:
     base = name.removesuffix(":qe")
     prefix, _colon, encoded = base.rpartition(":")
     bases = {name.encode(), base.encode()}
-    with suppress(ValueError):  # not base64, as the names of Python's workers
+    with suppress(ValueError):  # Python workers do not use base64 names
         bases.add(f"{prefix}:".encode() + b64decode(encoded, validate=True))
     return {queue for option in bases if ":" in base and (queue := at_base(option, db))}
 
@@ -339,7 +339,7 @@ def questions(queue: Queue, due_ms: int) -> tuple[Command, ...]:
 
 
 def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
-    """Return the snapshot that the replies to `questions` give."""
+    """Build a snapshot from the replies to `questions`."""
     meta, bull_pause, limited, due, first, counter, events, *rest = replies
     version, limit, paused, pause = meta if isinstance(meta, tuple) else (None,) * 4
     has_settings = limit is not None or text(version).startswith("bullmq")
@@ -374,7 +374,7 @@ def snapshot(queue: Queue, replies: Sequence[Reply]) -> QueueSnapshot:
 def counted(
     replies: Sequence[Reply], *, has_markers: bool = True
 ) -> tuple[dict[str, int], tuple[str, ...]]:
-    """Return jobs by state, and the ids of the next ones, from the replies to `Queue.counting`.
+    """Parse the replies to the count commands into job counts and the next job IDs.
 
     Markers, by which BullMQ 3 to 5 wake workers, do not count. Bull has none.
     """
@@ -395,7 +395,7 @@ class MemoryShare(Struct, frozen=True):
     what: str
     """A label, such as `completed jobs of bull:mails`."""
     queue: Queue | None
-    """None: keys that belong to no queue."""
+    """The queue, or None for keys that belong to no queue."""
     kind: str
     """A state's name, `events`, or `keys`."""
     count: int
@@ -407,8 +407,9 @@ class MemoryShare(Struct, frozen=True):
 
 
 SPARE_IDS = 1_000_000
-"""How far a counter of job ids is raised above the highest known one: ids that were lost, or that
-another server still gives out, are then never given out again."""
+"""How far the job ID counter is raised above the highest known ID.
+
+This avoids reusing IDs that were lost or that another server is still assigning."""
 
 BATCH = 1_000
 """Jobs that one call removes, since a long script blocks all clients."""

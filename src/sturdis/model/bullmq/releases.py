@@ -12,7 +12,7 @@ _VERSION = re.compile(r"(\d{1,5})\.(\d{1,5})\.(\d{1,5})", re.ASCII)
 
 
 class Symptom(Enum):
-    """What a defect leaves on the server."""
+    """The observable effect of a bug on the server."""
 
     STOPPED = "workers stop for good after they have lost the server"
     NOT_RESUMED = "workers are connected, and neither read nor check for stalled jobs"
@@ -29,19 +29,19 @@ class Symptom(Enum):
 
 
 class Defect(Struct, frozen=True):
-    """A defect of some releases of BullMQ for Node."""
+    """A known bug in a range of BullMQ versions for Node."""
 
     first: Version
-    """First release that is known to have it."""
+    """The first version known to be affected."""
     fixed: Version
-    """First release without it."""
+    """The first version with the fix."""
     better: str
-    """The release to run instead, in which no defect with this symptom is known."""
+    """The recommended version, which has no known bug with this symptom."""
     what: str
     reference: str
     """Project and number of the issue or pull request, or else the release that fixed it."""
     by_sentinels: bool = False
-    """Whether only clients that find the server through Sentinels have it."""
+    """Whether the bug affects only clients that connect through Sentinel."""
     symptom: Symptom = Symptom.STOPPED
 
 
@@ -79,7 +79,7 @@ DEDUPLICATION, MAX_STARTED_ATTEMPTS = (5, 17, 0), (5, 59, 0)
 """The versions that introduced these options."""
 
 HEALS_DEDUPLICATION = (6, 3, 7)
-"""From this release an add replaces a deduplication key whose job no longer exists."""
+"""The first version in which adding a job replaces an orphaned deduplication key."""
 
 OF_BULLMQ = _table(
     (Symptom.NOT_RESUMED, (5, 40, 1), (5, 73, 5), "bullmq#3971",
@@ -117,7 +117,7 @@ OF_BULLMQ = _table(
 
 
 def version_of(release: str) -> Version | None:
-    """Return the numbers of a release such as `6.3.0`; None: it is no such version."""
+    """Parse a version such as `6.3.0`, or return None if it is invalid."""
     if not (match := _VERSION.fullmatch(release)):
         return None
     major, minor, patch = match.groups()
@@ -130,7 +130,7 @@ def is_at_least(release: str, first: Version) -> bool:
 
 
 def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
-    """Return the known defects of a release such as `6.3.0` that stop its workers for good.
+    """Return the known bugs in a version that stop its workers permanently.
 
     Args:
         release: The version; one that cannot be parsed has no known defects.
@@ -142,12 +142,12 @@ def defects(release: str, *, by_sentinels: bool = True) -> tuple[Defect, ...]:
 
 
 def with_symptom(release: str, symptom: Symptom) -> tuple[Defect, ...]:
-    """Return the defects of a release of BullMQ that have a symptom."""
+    """Return the known bugs in a BullMQ version that cause a symptom."""
     return tuple(defect for defect in _of(release, OF_BULLMQ) if defect.symptom is symptom)
 
 
 def heals_deduplication(release: str) -> bool:
-    """Return whether an add of this release replaces a deduplication key whose job is gone."""
+    """Return whether adding a job in this version replaces an orphaned deduplication key."""
     return is_at_least(release, HEALS_DEDUPLICATION)
 
 

@@ -1,4 +1,4 @@
-"""Schedulers and legacy repeatables: what their keys say, and when one has stopped.
+"""Parses job schedulers and legacy repeatable jobs, and detects when they have stopped.
 
 The sorted set `repeat` scores each scheduler by the time of its next job. The worker that fetches
 that job adds the following one, so a scheduler whose next job is lost never fires again. A
@@ -24,7 +24,7 @@ STORES_TEMPLATES = (5, 34)
 """The oldest release that is known to keep the data of a scheduler's jobs in its hash."""
 
 STORES_LIMITS = (5, 56)
-"""The oldest release that is known to keep `limit` there. Before, only the last job has it."""
+"""The oldest version known to store `limit` in the scheduler, not just in its last job."""
 
 _LEGACY = re.compile(
     rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*):(?:(?P<every>\d+)|(?P<tz>[^:]*):(?P<cron>\S+ .*))"
@@ -32,10 +32,10 @@ _LEGACY = re.compile(
 _LEGACY_EVERY = re.compile(rb"(?P<name>[^:]*):(?P<id>.*?):(?P<end>[^:]*)::(?P<every>\d+)")
 
 _TIME = re.compile(rb"(?<![0-9a-f])1[5-9]\d{11}(?![0-9a-f])|\d{4}-\d\d-\d\dT[\d:.-]+")
-"""`Date.now()` or `toISOString()` in an id, which then differs after each start."""
+"""Matches `Date.now()` or `toISOString()` output, which changes an ID on every startup."""
 
 _RANDOM = re.compile(rb"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-"""A UUID, which may be a tenant's, or made at each start."""
+"""Matches a UUID, which may be a stable tenant ID or generated on every startup."""
 
 
 class Scheduler(NamedTuple):
@@ -50,14 +50,14 @@ class Scheduler(NamedTuple):
     end_ms: int = 0
     limit: int = 0
     runs: int = 0
-    """Jobs that it has added; 0: not recorded."""
+    """The number of jobs that the scheduler has added, or 0 if not recorded."""
     data: bytes = b""
     has_template: bool = False
-    """Whether its hash is enough to add a job, as since `upsertJobScheduler`."""
+    """Whether the hash has a full job template, as written by `upsertJobScheduler`."""
     stores_limit: bool = True
     """Whether its release would have written a limit into its hash."""
     has_run: bool | None = None
-    """Whether the events show that a worker fetched its current job; None: they do not tell."""
+    """Whether the events show that a worker fetched the current job, or None if unknown."""
 
     @classmethod
     def of(
@@ -167,7 +167,7 @@ def duplicates(
 
 
 def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
-    """Return the id that the application gave, with any time in it masked; empty: it gave none."""
+    """Return the application's custom ID with timestamps masked, or empty bytes if none."""
     if scheduler.has_template:
         chosen = scheduler.id
     elif given := _repeat_options(job.options).get("jobId"):
@@ -180,7 +180,7 @@ def _chosen_id(scheduler: Scheduler, job: ScheduledJob) -> bytes:
 
 
 def time_of(job_id: bytes) -> int:
-    """Return the time in the id of a scheduled job; 0: it has none."""
+    """Return the timestamp in a scheduled job's ID, or 0 if it has none."""
     last = job_id.rpartition(b":")[2]
     return int(last[:18]) if last.isdigit() else 0
 
@@ -203,7 +203,7 @@ def _number(value: object) -> int:
 def restart_times(scheduler: Scheduler) -> Iterator[int]:
     """Yield candidate times for the id of the job that restarts a dead scheduler.
 
-    Finished jobs may already have the ids with the first times.
+    The first candidates may already be taken by finished jobs.
     """
     return itertools.count(scheduler.due_ms, scheduler.every or 1)
 

@@ -47,7 +47,7 @@ _BEFORE_CODE = re.compile(
     re.IGNORECASE,
 )
 _MAX_CODE = 5
-"""Length of an SQLSTATE. What is longer is taken for an id, even after the word `code`."""
+"""The length of an SQLSTATE. Longer tokens are treated as IDs, even after the word `code`."""
 
 _BEFORE_STATUS = re.compile(
     r"(?:^|\b(?:returned|responded|response|replied|answered|received|got|with)|error|exception)"

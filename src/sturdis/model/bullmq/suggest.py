@@ -1,4 +1,4 @@
-"""Which existing queue a user may have meant by a name that does not exist."""
+"""Suggests an existing queue for a mistyped queue name."""
 
 from collections.abc import Iterable
 from difflib import SequenceMatcher

@@ -2,17 +2,17 @@
 
 
 def to_text(value: bytes) -> str:
-    """Return bytes as text. Those that are not UTF-8 become lone surrogates, as in file names."""
+    """Decode UTF-8, preserving invalid bytes as surrogate escapes."""
     return value.decode("utf-8", "surrogateescape")
 
 
 def to_bytes(text: str) -> bytes:
-    """Return the bytes that `to_text` was given."""
+    """Encode text as UTF-8, reversing `to_text`."""
     return text.encode("utf-8", "surrogateescape")
 
 
 def escaped(text: str) -> str:
-    """Return a text as one line, whole, with unprintable characters escaped."""
+    """Escape unprintable characters, including newlines, without truncating the text."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else ascii(char)[1:-1] for char in text)

@@ -36,18 +36,18 @@ class Verdict:
     """Whether an RDB is intact."""
 
     format: servers.Format | None
-    """The format, corrected if the checksum proves the header wrong; None if it is no RDB."""
+    """The RDB format, corrected if the checksum shows a damaged header, or None if not an RDB."""
     checksum: Checksum
     end: int
     """The offset after the checksum, where commands may follow; else the file's size."""
     problem: str = ""
     """What is wrong, in one line."""
     unchecked: str = ""
-    """Why neither its checksum nor its records show that it is intact, in one line."""
+    """A one-line reason why neither the checksum nor the records could be verified."""
 
     @property
     def intact(self) -> bool:
-        """Whether nothing is known to be wrong."""
+        """Whether no damage was found."""
         return not self.problem
 
 
@@ -59,13 +59,13 @@ def _crc64() -> Any:
 
 
 def crc64(data: Data | memoryview, value: int = 0) -> int:
-    """Return the CRC-64 of `data`; `value` is that of the bytes before it."""
+    """Return the CRC-64 of `data`, continuing from the running checksum `value`."""
     crc: int = _crc64().calc(data, value)
     return crc
 
 
 def residue(data: Data, end: int) -> int:
-    """Return the CRC-64 of the first `end` bytes: 0 if they end in the checksum of the others."""
+    """Return the CRC-64 of the first `end` bytes, which is 0 if they end in a valid checksum."""
     with memoryview(data) as view, view[:end] as part:
         return crc64(part)
 
@@ -79,7 +79,7 @@ def fits(data: Data) -> bool:
 
 
 def is_end(data: Data, end: int) -> bool:
-    """Return whether an RDB can end at an offset: the file does, or commands follow."""
+    """Return whether an offset is at the end of the file or at the start of AOF commands."""
     return end == len(data) or _COMMANDS.match(data, end) is not None
 
 
@@ -110,7 +110,7 @@ def _end_without_checksum(data: Data) -> int | None:
 
 
 def verify(data: Data, *, by_records: bool = False) -> Verdict:
-    """Check an RDB: 0.5 s for 1 GB, and 10 s if its checksum is absent or wrong.
+    """Verify an RDB. This takes 0.5s per GB, or 10s if the checksum is absent or wrong.
 
     A format that is newer than all known ones may have another checksum and other encodings. It is
     called damaged only if the checksum fits the header of a known format.
@@ -207,7 +207,7 @@ def find_newer(data: Data, verdict: Verdict) -> str:
 
 
 def find_end(data: Data) -> int:
-    """Return the offset behind an RDB's checksum, by reading all its records.
+    """Read all records, and return the offset after the RDB's checksum.
 
     Raises:
         RecordError: One of them cannot be read.
@@ -219,7 +219,7 @@ def find_end(data: Data) -> int:
 
 
 def _read_to_end(data: Data) -> Record:
-    """Return the EOF opcode that the records lead to."""
+    """Read all records, and return the EOF record."""
     reader = records.Reader(data)
     record = reader.read(records.HEADER_BYTES)
     while record.kind != records.EOF:

@@ -1,4 +1,4 @@
-"""Restoring up to three damaged bytes in a row from the checksum.
+"""Corrects up to three consecutive damaged bytes using the checksum.
 
 As polynomials over GF(2), an intact RDB with its checksum is a multiple of the CRC's P(x). The
 remainder of a damaged one is that of the damage alone: D(x) = e(x)·x^t mod P, where e(x) is short
@@ -21,7 +21,7 @@ from sturdis.model.rdb import checksum, records
 from sturdis.model.rdb.records import Data, RecordError, UnknownTypeError
 
 WIDTH = 3
-"""Most damaged bytes that are corrected.
+"""The maximum number of damaged bytes that can be corrected.
 
 In a file of 1 GB, other damage looks like three bytes in 1 of 1,000 cases, like one byte in 1 of 60
 million. The records must be readable afterwards as well.
@@ -49,7 +49,7 @@ class Correction:
 
 
 def correct(data: mmap.mmap) -> Correction | None:
-    """Restore up to three damaged bytes in a row, in `data` itself.
+    """Correct up to three consecutive damaged bytes in place.
 
     Args:
         data: A writable map; with `mmap.ACCESS_COPY` the file does not change.
@@ -83,7 +83,7 @@ def _is_readable(data: Data, end: int, *, certain: bool) -> bool:
 
 
 def explain(data: Data, end: int) -> Iterator[tuple[int, bytes]]:
-    """Yield every damage of up to three bytes in a row that explains a wrong checksum.
+    """Yield each error of up to three consecutive bytes that explains a checksum mismatch.
 
     Args:
         data: The file.

@@ -1,4 +1,4 @@
-"""Signs of damage in records that can be read.
+"""Heuristics that detect damage in records that still parse.
 
 The only checksum of an RDB covers the whole file. Where it is wrong, a record may be readable and
 still hold bytes that are not its own, or end in some.
@@ -17,7 +17,7 @@ _PLAUSIBLE = 16
 """How many bytes of random data may pass for text by chance."""
 
 _ZEROED = 8
-"""The length of a zero run with which neither an intact record nor random data begins."""
+"""Neither an intact record nor random data starts with this many zero bytes."""
 
 _TEXT = 2
 """The leading text bytes that mark a string as text. Compressed data may begin with one."""
@@ -54,7 +54,7 @@ def is_suspect(key: bytes, elements: Collection[bytes]) -> bool:
     """
     if first_binary(key) is not None:
         return True
-    if first_binary(b"\n".join(elements)) is None:  # nearly always, and quick to tell
+    if first_binary(b"\n".join(elements)) is None:  # fast path for the common case
         return False
     is_job = _JOB.issubset(elements) or any(map(_holds_job_fields, elements))
     text = 0 if is_job else _TEXT
@@ -117,7 +117,7 @@ _CONTROL = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1a\x1c-\x1f]")
 
 
 def first_binary(text: bytes) -> int | None:
-    """Return the offset of the first byte that is not UTF-8 or a control character, if any."""
+    """Return the offset of the first control character or invalid UTF-8 byte, if any."""
     control = _CONTROL.search(text)
     try:
         text.decode()

@@ -72,7 +72,7 @@ class _OpenRun:
 
 
 SMALLEST_RECORD = 6
-"""The bytes of a string with a very short key and value. It bounds the keys that a gap can hide."""
+"""The size of a minimal string record, used to bound the number of keys in a gap."""
 
 
 class Database:

@@ -16,7 +16,7 @@ from sturdis.model.servers import Format
 SHARED = Format("REDIS", servers.NEWEST_SHARED_RDB)
 
 NOBODY = b""
-"""The consumer that gets the entries which XNACK has released; XPENDING of Redis shows the same."""
+"""The consumer name for entries released by XNACK, matching what XPENDING reports."""
 
 _MODULE, _SHARED_STREAM, _LAST_SHARED_TYPE = 7, 21, 21
 _TIME_BYTES, _ENTRY_ID_BYTES = 8, 16
@@ -45,7 +45,7 @@ class NewerType(NamedTuple):
 
 
 def shared_format(format_: Format) -> Format:
-    """Return the format itself if the embedded server reads it, else the newest that it does.
+    """Return the format, capped at the newest version that the embedded server can read.
 
     Relabelling is safe because the reader rejects every type and opcode that it does not know.
     """
@@ -117,7 +117,7 @@ def _dump_format(payload: bytes) -> Format:
 
 
 def read_dump(payload: bytes) -> tuple[Reader, Record]:
-    """Return the argument of a RESTORE as the record of a key.
+    """Parse a RESTORE payload as a key record.
 
     Raises:
         RecordError: It is damaged, or of an unknown type.

@@ -1,4 +1,4 @@
-"""Keys that occur twice in a damaged RDB, which no server loads.
+"""Removes duplicate keys from a damaged RDB, since servers refuse to load them.
 
 A disk that lost a write returns what it held before, for example a page of an older RDB whose
 records are readable. Or a part of the file was written twice, or a damaged byte turned one key into
@@ -70,7 +70,7 @@ def _hash(run: Run, record: Record) -> int:
 
 
 def _count_duplicates(data: Data, runs: Sequence[Run]) -> Counter[int]:
-    """Return how often each key occurs that occurs more than once, by its hash."""
+    """Count the occurrences of each duplicate key, by key hash."""
     partitions = [array("q") for _ in range(_PARTITIONS)]
     for run in runs:
         for record in keys(data, run):

@@ -1,11 +1,11 @@
-"""Lengths and strings, which all records of an RDB are made of."""
+"""Decodes lengths and strings, the building blocks of RDB records."""
 
 import mmap
 
 from sturdis.model.rdb import lzf
 
 Data = bytes | mmap.mmap
-"""An RDB in memory, or mapped."""
+"""The contents of an RDB, as bytes or a memory map."""
 
 BITS_6 = 0x40
 _BITS_14, _BITS_32, _BITS_64, _LZF = 0x80, 0x80, 0x81, 0xC3
@@ -14,7 +14,7 @@ _INTEGERS = {0xC0: 1, 0xC1: 2, 0xC2: 4}
 """First bytes of a string that is stored as an integer, with its size in bytes."""
 
 ENCODED = frozenset((*_INTEGERS, _LZF))
-"""First bytes of a string that is not stored as it is."""
+"""The first bytes of integer-encoded and compressed strings."""
 
 
 def length(data: Data, at: int) -> tuple[int, int]:

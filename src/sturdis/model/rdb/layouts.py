@@ -41,7 +41,7 @@ Skip = Callable[[Data, int, list[int]], int]
 
 
 def is_newer(format_: Format | None) -> bool:
-    """Return whether a format is newer than all that are known here."""
+    """Return whether a format is newer than any supported format."""
     return format_ is not None and format_.version > NEWEST[format_.magic]
 
 
@@ -82,7 +82,7 @@ def _skip_one(data: Data, at: int, strings: list[int], *, before: int = 0) -> in
 def skip_counted(
     data: Data, at: int, strings: list[int], *, each: int, after: int = 0, numbered: bool = False
 ) -> int:
-    """Skip a count and as many elements.
+    """Skip a length-prefixed sequence of elements.
 
     Args:
         data: The file.

@@ -17,7 +17,7 @@ _OBSOLETE_TYPES = (1, 3)
 
 
 def can_occur(format_: servers.Format | None) -> bool:
-    """Return whether a format has such hashes. A file without a header may have any format."""
+    """Return whether a format supports hash field expiry. Assume so if it is unknown."""
     return layouts.redis_has(format_, layouts.REDIS_HASH_WITH_TTLS)
 
 
@@ -29,7 +29,7 @@ class Lookalikes:
         self._beside_gaps: list[array[int]] = []
         """The offsets of each series of records between a gap and a certain key."""
         self._after_hashes: list[array[int]] = []
-        """The same after each hash with field expiry, whose number of fields may be damaged."""
+        """The series that follow hashes with field expiry, whose field count may be damaged."""
         self._open_series: array[int] | None = None
 
     def add_gap(self) -> None:
@@ -51,7 +51,7 @@ class Lookalikes:
             self._open_series = None
 
     def offsets(self, database: Database, *, is_complete: bool) -> set[int]:
-        """Return where the records start that must be left out.
+        """Return the offsets of the records that must be dropped.
 
         Args:
             database: The same records, with the key count that the file announced for them.

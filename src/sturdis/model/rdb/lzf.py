@@ -1,4 +1,4 @@
-"""LZF, which servers compress long strings with.
+"""Decompresses LZF, the algorithm that Redis uses for long strings.
 
 The input is a sequence of literals, `000LLLLL` followed by L + 1 bytes, and back references,
 `LLLooooo [LLLLLLLL] oooooooo`, which copy L + 2 bytes from o + 1 bytes before.

@@ -84,7 +84,7 @@ def _long_listpack_entry(data: bytes, at: int) -> tuple[bytes, int]:
 
 
 def _size_behind(data: bytes, at: int, size: int) -> tuple[int, int]:
-    """Return the size that is stored behind an entry: big-endian, seven bits in each byte."""
+    """Read the size stored after an entry, which is big-endian with seven bits per byte."""
     width = 2 + (size >= 0x3FFF) + (size >= 0x1FFFFF) + (size >= 0xFFFFFFF)  # noqa: PLR2004  the most of each width
     stated = 0
     for byte in data[at : at + width]:

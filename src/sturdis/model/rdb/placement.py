@@ -16,7 +16,7 @@ from sturdis.model.rdb.records import Data
 
 @dataclass(frozen=True)
 class Stretch:
-    """Keys without a gap between them. They share a database, but the file does not say which."""
+    """A contiguous range of keys that all belong to the same, unknown database."""
 
     runs: tuple[Run, ...]
     lowest: int
@@ -26,11 +26,11 @@ class Stretch:
 
     @property
     def keys(self) -> int:
-        """The number of its keys."""
+        """The number of keys in the segment."""
         return sum(run.keys for run in self.runs)
 
     def may_be_in(self, database: int) -> bool:
-        """Return whether the order of the file allows a database."""
+        """Return whether the segment's position in the file is consistent with a database."""
         return self.lowest <= database and (self.below is None or database < self.below)
 
 
@@ -60,7 +60,7 @@ def place(
     announced: Mapping[int, int],
     evidence: Evidence,
 ) -> tuple[list[Run], list[Stretch]]:
-    """Return the runs whose database the evidence shows, and the stretches where it does not.
+    """Infer each segment's database. Return the assigned runs and the remaining segments.
 
     Args:
         data: The file.
@@ -79,7 +79,7 @@ def place(
     if evidence.stated is None:
         return placed, unplaced
 
-    # The user's number settles one stretch. Later ones may be of another database.
+    # The user's choice applies to one segment only. Later ones may belong to another database.
     for stretch in unplaced:
         is_possible = stretch.may_be_in(evidence.stated)
         runs = (
@@ -96,7 +96,7 @@ def place(
 def _place_by_names(
     stretches: Sequence[Stretch], known_keys: "_KnownKeys"
 ) -> tuple[list[Run], list[Stretch]]:
-    """Place each stretch for which exactly one database fits. Return the others in file order."""
+    """Assign each segment that fits exactly one database. Return the rest in file order."""
     placed: list[Run] = []
     unplaced: list[Stretch] = []
     # The longest goes first: a short one may be a stale page that repeats some of its keys.
@@ -123,7 +123,8 @@ class _KnownKeys:
         self._announced = announced
         self._prefixes: dict[int, set[bytes]] = defaultdict(set)
         self._contents: dict[int, dict[int, int]] = defaultdict(dict)
-        """By database, the hash of each key's record by the hash of its name. That saves memory."""
+        """Maps key hashes to record hashes for each database. Only hashes are kept, to save memory.
+        """
         for database, keys in written.items():
             self._prefixes[database].update(map(key_prefix, keys))
 

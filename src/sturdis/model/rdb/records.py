@@ -41,7 +41,7 @@ _NUMBERS = {SELECTDB: 1, RESIZEDB: 2, SLOT_INFO: 3}
 """Opcodes with the number of their arguments."""
 
 _ZEROS = bytes(3)
-"""An empty value under an empty key: what a zeroed page reads as."""
+"""A zeroed page parses as this record, with an empty key and an empty value."""
 
 
 class RecordError(ValueError):
@@ -60,7 +60,7 @@ class RecordError(ValueError):
 
 
 class UnknownTypeError(RecordError):
-    """The record may be intact, but its type is not one that is known here."""
+    """The record has an unknown type, but may be intact."""
 
     def __init__(
         self,

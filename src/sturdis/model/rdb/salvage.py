@@ -15,7 +15,7 @@ from sturdis.model.rdb.records import Data, Record, RecordError, UnknownTypeErro
 from sturdis.model.rdb.scan import FIELDS_LIKE_KEYS, Gap, scan
 
 Span = tuple[int, int]
-"""Where bytes of a file begin and end."""
+"""The start and end offsets of a byte range."""
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class Loss:
 
 @dataclass(frozen=True)
 class Salvage:
-    """What a damaged RDB still holds."""
+    """The recoverable contents of a damaged RDB."""
 
     format: servers.Format
     """The file's format, or the oldest that fits if its header is lost or has no checksum."""
@@ -53,7 +53,7 @@ class Salvage:
     doubtful: tuple[Stretch, ...] = ()
     """The keys whose SELECTDB may be lost. Those that evidence has placed are also in `runs`."""
     unplaced: tuple[Stretch, ...] = ()
-    """The doubtful keys that are left out, because nothing shows their database."""
+    """The keys that are dropped because their database could not be determined."""
     possible_fields: int = 0
     """The number of records that are left out because they may be fields of a damaged hash."""
     lost_first_keys: Mapping[int, Sequence[bytes]] = field(default_factory=dict)
@@ -69,7 +69,7 @@ class Salvage:
 
 
 def salvage(data: Data) -> Salvage:
-    """Return what can be kept of a damaged RDB. One GB takes two minutes of CPU time."""
+    """Find the recoverable records of a damaged RDB. This takes two CPU minutes per GB."""
     parts = _Parts(data)
     for item in scan(data):
         parts.add(item)
@@ -100,7 +100,7 @@ def salvage(data: Data) -> Salvage:
 
 
 def placed(data: Data, found: Salvage, evidence: Evidence) -> Salvage:
-    """Return a salvage in which the doubtful keys are kept or left out according to `evidence`."""
+    """Return a result in which `evidence` decides the database of the uncertain keys."""
     certain = [run for run in found.runs if run.certain]
     # The name of a lost key still shows which prefixes its database has.
     written = dict(evidence.written)
@@ -135,7 +135,7 @@ class _Sorter:
 
 
 _NAMED = 100
-"""Most keys that are named for one dropped run."""
+"""The maximum number of key names reported for one dropped run."""
 
 
 def _loss(data: Data, run: Run, why: str) -> Loss:

@@ -61,7 +61,7 @@ def scan(data: Data) -> Iterator[Record | Gap]:
 
 
 _SEARCHED = 100
-"""The most suspect records searched for swallowed records. More are taken as normal data."""
+"""The maximum number of suspects checked for embedded records. More suggest normal data."""
 
 
 def _require_no_records(reader: Reader, suspect: Record) -> None:

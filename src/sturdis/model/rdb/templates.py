@@ -20,7 +20,7 @@ _FIELDS_IN_LISTPACK, _FIELDS_AS_STRINGS = 0, 1
 
 
 def read_fields(data: Data, at: int) -> tuple[Fields, int]:
-    """Return a counted row of field names, and the offset after it.
+    """Read a length-prefixed list of field names, and return it with its end offset.
 
     Raises:
         ValueError: They are damaged.

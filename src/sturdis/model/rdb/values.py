@@ -31,7 +31,7 @@ _UNIQUE = {
 """Types in which every element, or every second one, must be unique."""
 
 _COMPARED = 1 << 20
-"""The most elements of one value that are checked for duplicates. That takes 100 MB."""
+"""The maximum number of elements per value checked for duplicates, which uses 100 MB."""
 
 
 def elements(data: Data, record: Record) -> Iterator[bytes]:

@@ -1,4 +1,4 @@
-"""Writing a new RDB from the records that were kept of a damaged one."""
+"""Writes a new RDB from the records salvaged from a damaged one."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -66,7 +66,7 @@ def _opcode(kind: int, *numbers: int) -> bytes:
 
 
 def encode_length(number: int) -> bytes:
-    """Return a number as an RDB stores a length."""
+    """Encode a number using the RDB length encoding."""
     if number < 1 << 6:
         return number.to_bytes(1, "big")
     if number < 1 << 14:

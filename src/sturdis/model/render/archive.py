@@ -1,4 +1,4 @@
-"""The archiver's pod, which backs up the server and restores a lost volume, and the nightly proof.
+"""Renders the backup pod, which also restores lost volumes, and the nightly restore test.
 
 The archiver has a pod of its own, so that its failures do not affect the server.
 """
@@ -27,10 +27,10 @@ CPU_LIMIT = "500m"
 """The archiver's CPU limit. Set only with `pod.cpuLimit`: a quota needs one on every container."""
 
 PROOF_TIME = "30 3 * * *"
-"""Cron schedule of the proof, a daily test restore of the archive."""
+"""The cron schedule of the daily restore test."""
 
 FIRST_PROOF_SECONDS = 30
-"""Delay of the first proof, in which a new archiver stores its first snapshot."""
+"""The delay before the first restore test, to let a new backup store its first snapshot."""
 
 CLUSTER = "/etc/cluster"
 """Mount path of the cluster's CA certificate. The archiver identifies the cluster by it, since it
@@ -144,7 +144,7 @@ def _proof_container(spec: Spec, volumes: Sequence[Manifest]) -> Manifest:
     volume_names = {volume["name"] for volume in volumes}
     container = workload.restore_container(spec)
     mounts = [mount for mount in container["volumeMounts"] if mount["name"] in volume_names]
-    # A proof is no member of a Sentinel group, and has no Service links to expand.
+    # The restore test is not part of a Sentinel group, and has no Service links to expand.
     sentinel_variables = {variable["name"] for variable in replication.variables(spec)}
     logins = [
         entry for entry in container.get("env", ()) if entry["name"] not in sentinel_variables

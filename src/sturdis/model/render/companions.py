@@ -1,4 +1,4 @@
-"""Where the pods around the server run: the proxy, the archiver and `watch`."""
+"""Scheduling for the supporting pods: the proxy, the backup process and `watch`."""
 
 from sturdis.model.manifests import DEPLOYMENT, Manifest
 from sturdis.model.render import metadata, workload
@@ -10,7 +10,7 @@ moving them early is safe."""
 
 
 def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
-    """Return the fields of a pod that leaves a lost node quickly, and avoids the server's node.
+    """Return scheduling fields that avoid the server's node and evict quickly on node loss.
 
     Args:
         spec: The deployment's spec. Its `pod.affinity` is for the server alone.
@@ -23,7 +23,7 @@ def placement(spec: Spec, *avoided: tuple[int, dict[str, str]]) -> Manifest:
 
 
 def one_pod(spec: Spec, meta: Manifest, selector: dict[str, str], pod: Manifest) -> Manifest:
-    """Return the Deployment of one client of the server, whose old pod stops before a new one."""
+    """Build a single-replica Deployment with the Recreate strategy for a Redis client."""
     labels = selector | metadata.client_label(spec) | spec.labels
     annotations = {"annotations": spec.annotations} if spec.annotations else {}
     return DEPLOYMENT.manifest(

@@ -17,7 +17,7 @@ LABEL = {"grafana_dashboard": "1"}
 """Label by which the sidecar of Grafana's and Prometheus' charts finds dashboards."""
 
 SCHEMA = 39
-"""Version of the dashboard's model: that of Grafana 11, which newer releases support."""
+"""The dashboard schema version of Grafana 11, which newer versions also support."""
 
 WIDTH, HEIGHT = 8, 7
 """Size of a panel: three fit into a row of Grafana's 24 columns."""

@@ -21,7 +21,7 @@ PROXY_NOTICE = "writes pause for about 1s while the proxy pods are replaced and 
 
 
 def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
-    """Return how long writes wait when each pod of a deployment is replaced.
+    """Describe how long writes pause during a rolling restart.
 
     Args:
         spec: The deployment.
@@ -38,7 +38,7 @@ def restart_notice(spec: Spec, *, hands_over: bool = False) -> str:
 
 
 def scale_out_notice(spec: Spec) -> str:
-    """Return how long writes wait when one server becomes three."""
+    """Describe how long writes pause when scaling from one server to three."""
     return (
         f"writes pause once for about {FAILOVER_SECONDS}s. {metadata.pod_name(spec)} stays master "
         "until both new servers have copied its data, and one of them takes over when it restarts"
@@ -46,7 +46,7 @@ def scale_out_notice(spec: Spec) -> str:
 
 
 def switch_notice(spec: Spec) -> str:
-    """Return how long writes wait when the first pod is made master."""
+    """Describe how long writes pause while the first pod is promoted to master."""
     return (
         f"writes pause for about {SWITCH_SECONDS}s while {metadata.pod_name(spec)} becomes master"
     )

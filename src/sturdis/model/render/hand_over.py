@@ -1,4 +1,4 @@
-"""What `apply`, `render` and topology.sh share about a change of master, topology or owner."""
+"""Helpers for changes of master, topology or owner, for `apply`, `render` and topology.sh."""
 
 from collections.abc import Iterable
 
@@ -25,14 +25,14 @@ PREFERRED = 1
 """replica-priority of the replica that sentinels promote before all others."""
 
 CATCH_UP_MS = 5000
-"""Longest time for which a master holds writes back until its successor has all of them."""
+"""The maximum time that a master pauses writes while its successor catches up."""
 
 LINGER_SECONDS = 6
 """How long a demoted master keeps running, so that the proxies learn of the new master from the
 sentinels before they see this server disappear."""
 
 STOP = "stop.sh"
-"""Name of the script that the kubelet runs before it stops one of several servers."""
+"""The name of the preStop script for server pods in a Sentinel deployment."""
 
 
 def step_down_script() -> str:
@@ -73,7 +73,7 @@ def has_sentinels(stateful_set: Manifest) -> bool:
 
 
 def hands_over(pod: Manifest) -> bool:
-    """Return whether a pod runs `STOP` before it stops; those of earlier releases do not."""
+    """Return whether a pod has a preStop hook. Pods from earlier versions do not."""
     return any(
         "preStop" in container.get("lifecycle", ()) for container in pod["spec"]["containers"]
     )
@@ -91,7 +91,7 @@ def secret_of(stateful_set: Manifest) -> str | None:
 
 
 def takeover_steps(spec: Spec, commands: Commands) -> tuple[str, ...]:
-    """Return the steps after a rendered tree was pushed in the place of a handwritten one."""
+    """Return the steps to follow after rendered manifests have replaced handwritten ones."""
     orphan = commands.kubectl("delete", "statefulset", spec.name, "--cascade=orphan")
     prepare = commands.sturdis("apply", "--prepare")
     return (
@@ -107,7 +107,7 @@ def numbered(steps: Iterable[str]) -> str:
 
 
 def sentinel_clients_warning(spec: Spec) -> str:
-    """Return the warning for three servers that become one."""
+    """Return the warning for scaling in from three servers to one."""
     return (
         f"port {SENTINEL_PORT} will be closed. Clients that use Sentinel must connect to "
         f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} instead"
@@ -115,7 +115,7 @@ def sentinel_clients_warning(spec: Spec) -> str:
 
 
 def plain_clients_warning(spec: Spec) -> str:
-    """Return the warning for one server that becomes three without a proxy."""
+    """Return the warning for scaling out to three servers without a proxy."""
     return (
         f"{spec.name}.{spec.namespace}.svc:{REDIS_PORT} will be closed, because proxy.image is "
         f"null. Clients must use Sentinel on port {SENTINEL_PORT} instead"

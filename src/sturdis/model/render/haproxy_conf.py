@@ -1,4 +1,4 @@
-"""haproxy.cfg: port 6379 leads to the one server that is master: docs/decisions/proxy.md."""
+"""Renders haproxy.cfg, which routes port 6379 to the master. See docs/decisions/proxy.md."""
 
 from collections.abc import Iterator
 

@@ -12,7 +12,7 @@ MANAGED_BY = "app.kubernetes.io/managed-by"
 
 COMPONENT = "app.kubernetes.io/component"
 HEADLESS = "headless"
-"""Component of the Service for Prometheus; clients use the other one."""
+"""The component label of the headless Service, which is for Prometheus rather than clients."""
 
 MEMBER = "member"
 """Component label of a per-pod Service."""
@@ -47,7 +47,7 @@ def selector_of(name: str) -> dict[str, str]:
 
 
 def is_rendered(stateful_set: Manifest) -> bool:
-    """Return whether Sturdis has rendered a StatefulSet, whoever has applied it."""
+    """Return whether Sturdis rendered a StatefulSet, regardless of who applied it."""
     selected = (stateful_set["spec"].get("selector") or {}).get("matchLabels") or {}
     return selected.get(MANAGED_BY) == MANAGER
 
@@ -100,7 +100,7 @@ SERVERS = 3
 
 
 def is_replicated(spec: Spec) -> bool:
-    """Return whether a deployment has several servers, which sentinels watch over."""
+    """Return whether the deployment uses the Sentinel topology."""
     return spec.topology == "sentinel"
 
 
@@ -144,12 +144,12 @@ def pod_selector(spec: Spec, number: int = 0) -> dict[str, str]:
 
 
 def pod_name_selector(spec: Spec, number: int = 0) -> dict[str, str]:
-    """Return the label that any StatefulSet gives its pod, also one that Sturdis did not write."""
+    """Return a selector for the pod-name label, which every StatefulSet sets on its pods."""
     return {"statefulset.kubernetes.io/pod-name": pod_name(spec, number)}
 
 
 def claim_name(spec: Spec, number: int = 0) -> str:
-    """Return the name of a pod's claim; Kubernetes derives that of a new one from the pod's."""
+    """Return the name of a pod's volume claim, either configured or derived from the pod."""
     return spec.storage.existing_claim or f"data-{pod_name(spec, number)}"
 
 
@@ -159,7 +159,7 @@ def master_name(spec: Spec) -> str:
 
 
 def secret_name(spec: Spec) -> str:
-    """Return the name of the Secret that a deployment gets if its spec names none."""
+    """Return the default name of the password Secret."""
     return f"{spec.name}-passwords"
 
 

@@ -17,21 +17,24 @@ from sturdis.text import units
 def metric(spec: Spec, metric: str, matchers: str = "") -> str:
     """Return the PromQL selector for a metric of the deployment's exporter.
 
-    `matchers` are additional ones, such as `err="OOM"`.
+    `matchers` adds extra label matchers, such as `err="OOM"`.
     """
     deployment = f'namespace="{spec.namespace}",job="{spec.name}"'
     return f"{metric}{{{deployment}{f',{matchers}' if matchers else ''}}}"
 
 
 def of_volume(spec: Spec, metric: str) -> str:
-    """Return the PromQL selector for a kubelet's metric of the deployment's volume."""
+    """Return the PromQL selector for a kubelet metric about the deployment's volumes."""
     claims = "|".join(metadata.claim_name(spec, number) for number in metadata.pod_numbers(spec))
     equals = "=~" if metadata.is_replicated(spec) else "="
     return f'{metric}{{namespace="{spec.namespace}",persistentvolumeclaim{equals}"{claims}"}}'
 
 
 def stored_offset(spec: Spec) -> str:
-    """Return the selector for the archiver's offset. It is the replica that announces port 0."""
+    """Return the selector for the backup process's replication offset.
+
+    The backup process is the replica that announces port 0.
+    """
     return metric(spec, "redis_connected_slave_offset_bytes", 'slave_port="0"')
 
 
@@ -73,7 +76,8 @@ RESTARTS, RESTART_WINDOW = 3, "30m"
 to 5 minutes, a loop restarts about ten times, and planned work once or twice."""
 
 ARCHIVED_WINDOW = "1d"
-"""How long the alert keeps firing after an archiver that is not in the spec has disconnected."""
+"""How long the alert keeps firing after a backup process disconnects, if that process is not
+defined in the config file."""
 
 UNPROVEN_DAYS = 2
 """Days without a successful test restore before the alert fires; one failed night is tolerated."""
@@ -125,7 +129,10 @@ def prometheus_rule(spec: Spec) -> Manifest:
 
 
 def alerts(spec: Spec) -> Iterator[Alert]:
-    """Yield the alerts of the deployment; RedisQueueDepthHigh only if the spec names queues."""
+    """Yield the deployment's alerts.
+
+    RedisQueueDepthHigh is only included if the config file lists queues.
+    """
     for alert in _all_alerts(spec):
         if alert.name in plain.ALERTS or not metadata.is_plain(spec):
             yield alert
@@ -155,7 +162,7 @@ def _all_alerts(spec: Spec) -> Iterator[Alert]:
 def _single_availability(spec: Spec, where: str) -> Iterator[Alert]:
     up, loading = (metric(spec, f"redis_{item}") for item in ("up", "loading_dump_file"))
     yield Alert(
-        # Without `instance`, so that the alert continues when the pod of a silent server vanishes.
+        # Drop `instance` so the alert keeps firing when an unresponsive pod is deleted.
         "RedisDown",
         f"max by (namespace, job) ({up} == 0 or {loading} == 1) or absent({up})",
         5,
@@ -347,9 +354,9 @@ def _volume(spec: Spec, where: str) -> Alert:
 
 
 def _archive(spec: Spec, where: str) -> Alert:
-    """Return the alert for an archiver that lags or is gone.
+    """Return the alert for a lagging or disconnected backup process.
 
-    An archiver is expected if the spec has `archive.store`, or if one was connected recently.
+    A backup process is expected if `archive.store` is set, or if one was connected recently.
     """
     stored = stored_offset(spec)
     written = f"{metric(spec, 'redis_master_repl_offset')} offset 1m"
@@ -487,7 +494,7 @@ def _rises(counter: str) -> str:
 
 
 def _appears(counter: str) -> str:
-    """Return the query for a counter that rises, or that appears with its first errors.
+    """Return a query that matches when a counter increases or first appears.
 
     `increase` needs two values, and so misses the first burst.
     """
@@ -495,7 +502,7 @@ def _appears(counter: str) -> str:
 
 
 INTERVAL = "30s"
-"""Time between two scrapes: half of the shortest wait of an alert."""
+"""The scrape interval, which is half of the shortest `for` duration of any alert."""
 
 PORT = "metrics"
 """Name of the exporter's port in the headless Service."""
@@ -504,8 +511,8 @@ PORT = "metrics"
 def service_monitor(spec: Spec) -> Manifest:
     """Return the ServiceMonitor. It selects the headless Service, which includes unready pods.
 
-    `job` is the deployment's name and `instance` the pod's, so that series continue when the pod is
-    replaced. Several servers also have the label `node`.
+    `job` is set to the deployment name and `instance` to the pod name, so that series continue when
+    a pod is replaced. Replicated deployments also get a `node` label.
     """
     copied = {"instance": "__meta_kubernetes_pod_name"}
     if metadata.is_replicated(spec):

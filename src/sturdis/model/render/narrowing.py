@@ -1,6 +1,7 @@
-"""Warns when the spec's NetworkPolicy admits fewer pods than the one that it replaces.
+"""Warn when a new NetworkPolicy is stricter than the policy it replaces.
 
-Early releases admitted clients of every namespace, and anyone to the metrics; docs/upgrading.md.
+Early versions allowed clients from any namespace and let any pod read the metrics. See
+docs/upgrading.md.
 """
 
 from collections.abc import Iterator
@@ -33,7 +34,7 @@ def narrowing_warnings(spec: Spec, existing: object) -> Iterator[str]:
 
 
 def _rules(policy: object, port: str) -> Iterator[dict[str, object]]:
-    """Yield the ingress rules that name a port."""
+    """Yield the ingress rules that apply to the given port."""
     match policy:
         case {"spec": {"ingress": list(rules)}}:
             for rule in rules:

@@ -31,10 +31,11 @@ def namespace(spec: Spec) -> Manifest:
 def service(spec: Spec) -> Manifest:
     """Return the Service for clients; its address does not change when the pod is replaced.
 
-    It leads to the proxy if there is one. Several servers without one offer only their sentinels.
+    It routes to the proxy if there is one. A replicated deployment without a proxy only exposes its
+    Sentinels.
     """
     if not metadata.has_proxy(spec) and not metadata.is_replicated(spec):
-        # By name alone, so that clients also reach the pod of a StatefulSet that is taken over.
+        # Select by pod name only, so clients can also reach the pod of an adopted StatefulSet.
         return _to_pod(spec, metadata.pod_name_selector(spec), spec.name)
     routing: Manifest = {"selector": metadata.proxy_selector(spec), "ports": client_ports(spec)}
     if not metadata.has_proxy(spec):
@@ -53,17 +54,17 @@ def service(spec: Spec) -> Manifest:
 def pod_service(spec: Spec, number: int) -> Manifest:
     """Return the Service of one pod, for the proxy and for the other servers.
 
-    Its address stays while the pod is replaced, and refuses connections while there is none.
+    Its address is stable across pod replacements. Connections are refused while no pod exists.
     """
     selector = metadata.pod_selector(spec, number)
     return _to_pod(spec, selector, metadata.pod_name(spec, number), metadata.MEMBER)
 
 
 def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = "") -> Manifest:
-    """Return a Service that leads to one pod, also while that is not ready.
+    """Return a Service that routes to a single pod, even if the pod is not ready.
 
-    An exporter that does not start makes the pod unready, and must not cut the clients off. And
-    members of a group must find each other in order to become ready.
+    A failing exporter makes the pod unready, but must not cut off clients. Also, replicated servers
+    have to reach each other before they can become ready.
     """
     # kube-score does not know the pod-name label that the StatefulSet controller adds.
     ignored = {} if metadata.is_plain(spec) else {"kube-score/ignore": "service-targets-pod"}
@@ -79,7 +80,7 @@ def _to_pod(spec: Spec, selector: dict[str, str], name: str, component: str = ""
 
 
 def headless_service(spec: Spec) -> Manifest:
-    """Return the Service for the pod's DNS name and for metrics, also while the pod is unready."""
+    """Return the headless Service for pod DNS names and metrics. It includes unready pods."""
     return manifests.SERVICE.manifest(
         metadata=metadata.meta(spec, metadata.headless_name(spec), component=metadata.HEADLESS),
         spec={
@@ -103,7 +104,7 @@ PROMETHEUS = {"app.kubernetes.io/name": "prometheus"}
 
 
 def clients(spec: Spec) -> list[Manifest]:
-    """Return the peers that a NetworkPolicy admits: labelled pods of named namespaces."""
+    """Return the NetworkPolicy peers: pods with the client label in the allowed namespaces."""
     labelled = {"podSelector": {"matchLabels": metadata.client_label(spec)}}
     others = (
         {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: name}}} | labelled
@@ -113,14 +114,14 @@ def clients(spec: Spec) -> list[Manifest]:
 
 
 def ingress_policy(meta: Manifest, pods: Mapping[str, str], *rules: Manifest) -> Manifest:
-    """Return a NetworkPolicy that admits to the pods with these labels only what the rules name."""
+    """Return a NetworkPolicy that restricts ingress for the selected pods to `rules`."""
     policy = {"podSelector": {"matchLabels": pods}, "policyTypes": ["Ingress"]}
     ingress = {"ingress": list(rules)} if rules else {}
     return manifests.NETWORK_POLICY.manifest(metadata=meta, spec=policy | ingress)
 
 
 def network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy: labelled pods of named namespaces connect, Prometheus scrapes."""
+    """Return the NetworkPolicy that allows client connections and Prometheus scrapes."""
     admitted = clients(spec)
     if metadata.is_replicated(spec):
         admitted.append({"podSelector": {"matchLabels": metadata.selector(spec)}})
@@ -136,7 +137,7 @@ def network_policy(spec: Spec) -> Manifest:
 
 
 def _from_archive(spec: Spec) -> Manifest:
-    """Return the ingress rule that lets the archiver query a server while restoring it."""
+    """Return the ingress rule that lets the backup process query a server during a restore."""
     return {
         "from": [{"podSelector": {"matchLabels": metadata.client_label(spec)}}],
         "ports": [{"protocol": "TCP", "port": workload.RESTORE_PORT}],
@@ -160,7 +161,7 @@ def access_warnings(spec: Spec) -> Iterator[str]:
 
 
 def lost_node_notice(spec: Spec) -> str:
-    """Return advice on how clients can detect a lost node; empty if the proxies do that."""
+    """Return advice on detecting node failures, or an empty string if the proxies handle it."""
     if metadata.has_proxy(spec) and spec.proxy.every_node:
         return ""
     notice = (
@@ -177,7 +178,7 @@ def lost_node_notice(spec: Spec) -> str:
 
 def client_ports(spec: Spec) -> list[Manifest]:
     """Return the ports that clients connect to."""
-    # By number, since the pod of a deployment that is being taken over may not name its port.
+    # Target the port by number, since an adopted pod may not have a named port.
     ports = [port("redis", REDIS_PORT) | {"targetPort": REDIS_PORT}]
     if spec.access.tls_secret:
         ports.append(port("redis-tls", TLS_PORT))
@@ -187,5 +188,5 @@ def client_ports(spec: Spec) -> list[Manifest]:
 
 
 def port(name: str, number: int) -> Manifest:
-    """Return a port of a Service that leads to the container's port of the same name."""
+    """Return a Service port that targets the container port of the same name."""
     return {"name": name, "protocol": "TCP", "port": number, "targetPort": name}

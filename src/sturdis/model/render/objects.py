@@ -1,4 +1,4 @@
-"""All objects of a deployment, and their names."""
+"""Assemble a deployment's Kubernetes objects and look up their names."""
 
 import copy
 from collections.abc import Iterable
@@ -57,7 +57,7 @@ def require_single(spec: Spec) -> None:
 
 
 def closed(spec: Spec) -> Spec:
-    """Return the spec with the default password Secret if it uses Sentinel and names none.
+    """Return the spec, adding the default password Secret if Sentinel is used without one.
 
     Raises:
         SpecError: `spec.topology`: a setting is incompatible with Sentinel.
@@ -110,7 +110,7 @@ def _monitoring(spec: Spec) -> dict[str, Manifest]:
 
 
 def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
-    """Return the pods' own Services, and then the proxy, which needs them to start."""
+    """Return the per-pod Services, followed by the proxy objects that depend on them."""
     by_file = {
         f"service-{number}.yaml": network.pod_service(spec, number)
         for number in metadata.pod_numbers(spec)
@@ -121,7 +121,7 @@ def _behind_the_service(spec: Spec) -> dict[str, Manifest]:
 
 
 def for_helm(manifest: Manifest) -> Manifest:
-    """Return an object as Helm installs it: Helm writes its own name into managed-by.
+    """Return a copy of a manifest with the managed-by label set to Helm, as Helm does.
 
     The ServiceMonitor finds its Service by that label.
     """
@@ -139,7 +139,7 @@ NAME = "longhorn-replicated"
 
 
 def storage_class() -> Manifest:
-    """Return the StorageClass: three replicas; volumes can grow, and outlive their claims."""
+    """Return a StorageClass with three replicas, volume expansion and the Retain policy."""
     return manifests.STORAGE_CLASS.manifest(
         metadata={"name": NAME},
         provisioner="driver.longhorn.io",
@@ -160,11 +160,11 @@ NAMESPACE = "argocd"
 
 
 class Source(Struct, frozen=True):
-    """The Git repository with the rendered tree."""
+    """The Git repository that contains the rendered manifests."""
 
     repo_url: str
     folder: str = ""
-    """The tree's folder in the repository; empty: the root."""
+    """The manifest directory within the repository, or empty for the root."""
 
 
 def application(spec: Spec, source: Source, path: str) -> Manifest:
@@ -234,12 +234,12 @@ def pod_hosts(spec: Spec) -> tuple[str, ...]:
 
 
 def client_port(spec: Spec) -> int:
-    """Return the client port on `client_host`: the server's, or with Sentinel the sentinels'."""
+    """Return the port on `client_host`: the Sentinel port if replicated, else the Redis port."""
     return SENTINEL_PORT if metadata.is_replicated(spec) else REDIS_PORT
 
 
 def served_port(spec: Spec, service: "LiveObject" = None) -> int:
-    """Return the Service's port for the master if it has one, else its port for the sentinels.
+    """Return the Service's Redis port if it exposes one, otherwise its Sentinel port.
 
     Args:
         spec: The deployment's spec.
@@ -252,7 +252,7 @@ def served_port(spec: Spec, service: "LiveObject" = None) -> int:
 
 
 def place(spec: Spec, number: int = 0) -> ClusterDeployment:
-    """Return the names and objects of the deployment of `spec`, with one of its pods."""
+    """Return the object names and manifests of a deployment, for the pod at index `number`."""
     return ClusterDeployment(
         pod=Ref(POD, metadata.pod_name(spec, number), spec.namespace),
         container=CONTAINER,

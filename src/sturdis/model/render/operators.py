@@ -1,5 +1,6 @@
-"""Renders the deployment as custom resources for third-party operators, with their drawbacks.
+"""Render a deployment as custom resources for third-party operators.
 
+Each result also lists the operator's drawbacks. See
 docs/decisions/kubernetes.md#resources-for-operators.
 """
 
@@ -63,7 +64,7 @@ its selectors, and dragonfly-operator creates nothing."""
 
 
 def _labels(spec: Spec) -> dict[str, str]:
-    """Return the spec's labels, without those that the operators set."""
+    """Return the configured labels, excluding any that are reserved for the operators."""
     return {key: value for key, value in spec.labels.items() if key not in OPERATOR_LABELS}
 
 
@@ -119,41 +120,44 @@ def _resources(spec: Spec) -> Manifest:
 
 
 def _unprivileged() -> Manifest:
-    """Return a container's security context; writable, since the images edit their files."""
+    """Return an unprivileged container security context.
+
+    The root filesystem stays writable because the images modify their own files.
+    """
     return {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
 
 
 REDIS_OPERATOR = "redis.redis.opstreelabs.in/v1beta2"
 SERVER_IMAGE = "quay.io/opstree/redis:v7.0.15"
 SENTINEL_IMAGE = "quay.io/opstree/redis-sentinel:v7.0.15"
-"""The operator's own images: others start without its configuration, and so without a password and
-without an append-only file."""
+"""The operator's own images. Other images ignore its configuration, so they would start without a
+password or an append-only file."""
 
 MEMBERS = 3
 """Number of servers, and also of Sentinels."""
 
 LAG_SECONDS = 10
-"""Longest time for which a master that has lost its replicas takes writes."""
+"""How long a master keeps accepting writes after losing its replicas."""
 
 CONFIG_KEY = "redis-additional.conf"
 """The ConfigMap key from which the operator reads additional Redis settings."""
 
 OPERATOR_USER = 1000
-"""The user of the operator's images, who owns their configuration files."""
+"""The user ID that owns the configuration files in the operator's images."""
 
 DOWN_SECONDS = 5
 FAILOVER_SECONDS = 10
-"""How long Sentinels wait for a silent master, and for a failover."""
+"""Sentinel timeouts for an unresponsive master and for a failover."""
 
 JOIN_SECONDS = 60
 """How long a new pod must be ready before an update replaces the next.
 
-It starts as a master of its own. The operator links it within 30 s; within 15 s more it has its
-data or is unready again, which restarts this time; Sentinels learn of it within 10 s more.
-"""
+A new pod starts as a standalone master. The operator makes it a replica within 30s. Within another
+15s it has either synced or become unready, which resets this timer. The Sentinels need up to 10s
+more to discover it."""
 
 _LOGIN = 'export REDISCLI_AUTH="$REDIS_PASSWORD"; '
-"""The only variable with the password that redis-operator 0.25 and 0.26 set."""
+"""Uses REDIS_PASSWORD, the only password variable set by redis-operator 0.25 and 0.26."""
 
 ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 ping)" ]'
 """Liveness probe that accepts any reply, also LOADING and NOAUTH. The operator's own probe keeps
@@ -183,8 +187,8 @@ all servers are ready.
 """
 
 SENTINEL_ALIVE = '[ -n "$(redis-cli -h 127.0.0.1 -p "$SENTINEL_PORT" ping)" ]'
-"""Liveness probe of a Sentinel. The operator's own waits for only 1 s, and has the password on its
-command line."""
+"""Sentinel liveness probe. The operator's default probe times out after only 1s and passes the
+password on the command line."""
 
 RESUME_KEY = "resume-sentinel.sh"
 RESUME = """\
@@ -194,7 +198,8 @@ if [ $$ = 1 ] && grep -qs '^sentinel monitor ' /etc/redis/sentinel.conf; then
   exec redis-sentinel /etc/redis/sentinel.conf
 fi
 """
-"""Read by bash before the entry script, as BASH_ENV: the resource cannot set a command."""
+"""Sourced through BASH_ENV before the entrypoint, because the custom resource cannot override the
+command."""
 
 CONFIG_FOLDER = "/etc/redis/external.conf.d"
 """Where the operator mounts the ConfigMap."""
@@ -293,8 +298,8 @@ def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
             },
             "redisExporter": _exporter(spec),
             "livenessProbe": _probe(ALIVE, liveness.SILENT_PROBES),
-            # Sentinel goes first: redis-operator 0.26 makes the replicas of a lost master copy its
-            # successor pod as soon as that is ready, even if its volume is empty.
+            # Give Sentinel time to fail over first. redis-operator 0.26 points the replicas at the
+            # master's replacement pod as soon as it is ready, even if its volume is empty.
             "readinessProbe": _probe(READY, 3)
             | {"initialDelaySeconds": DOWN_SECONDS + FAILOVER_SECONDS},
             "terminationGracePeriodSeconds": round(liveness.STOP_SECONDS),
@@ -304,7 +309,10 @@ def _replication(spec: Spec, name: str, config: Manifest) -> Manifest:
 
 
 def _exporter(spec: Spec) -> Manifest:
-    """Return the exporter. It keeps port 9121: the operator changes only that of its Services."""
+    """Return the exporter settings.
+
+    The port stays at 9121, because the operator would only change it in the Services.
+    """
     limits = workload.cpu_limit(spec, workload.EXPORTER_CPU_LIMIT)
     return {
         "enabled": True,
@@ -340,7 +348,7 @@ def _sentinel(spec: Spec, replication: str, config: Manifest) -> Manifest:
                     "secretKeyRef": {"name": _secret(spec), "key": metadata.PASSWORD_KEY}
                 },
                 "additionalSentinelConfig": config["metadata"]["name"],
-                # `myMaster`, the default, would be that of every other deployment too
+                # The default name, `myMaster`, would collide with other deployments.
                 "masterGroupName": spec.name,
                 "redisPort": str(REDIS_PORT),
                 "quorum": str(MEMBERS // 2 + 1),
@@ -393,13 +401,13 @@ def _probe(script: str, failures: int) -> Manifest:
 
 
 DRAGONFLY_IMAGE = "docker.dragonflydb.io/dragonflydb/dragonfly:v1.40.1"
-"""The release that was measured: docs/move-or-scale.md#alternatives."""
+"""The version that was benchmarked. See docs/move-or-scale.md#alternatives."""
 
 LEAST_MEMORY = 256 * 2**20
-"""Smallest maxmemory with which a thread of Dragonfly starts."""
+"""The minimum maxmemory that Dragonfly requires per thread."""
 
 DRAGONFLY_USER = 999
-"""The user `dfly` of its image, which starts as root unless the pod names a user."""
+"""The ID of the image's `dfly` user. The image starts as root unless the pod sets a user."""
 
 ANSWERS = """\
 #!/bin/sh
@@ -409,7 +417,7 @@ ANSWERS = """\
 
 
 def _refuse_unstartable(spec: Spec, name: str) -> None:
-    """Refuse a Dragonfly that would exit at its start.
+    """Reject settings that would make Dragonfly exit on startup.
 
     Raises:
         UsageError: `usage`.
@@ -474,7 +482,8 @@ def dragonfly(spec: Spec) -> OperatorResources:
 def _client_policy(spec: Spec, name: str) -> Manifest:
     """Return the NetworkPolicy that admits clients of all namespaces.
 
-    The operator's own admits only its namespace, and must stay: it guards the admin port.
+    The operator's policy only allows its own namespace, but is still needed to protect the admin
+    port.
     """
     pods = {"app": name, "app.kubernetes.io/name": "dragonfly"}
     rule = {"ports": [{"protocol": "TCP", "port": REDIS_PORT}]}
@@ -494,7 +503,8 @@ def _dragonfly(spec: Spec, name: str, probes: Mapping[str, str]) -> Manifest:
             "image": DRAGONFLY_IMAGE,
             "imagePullPolicy": "IfNotPresent",
             "args": [
-                # BullMQ's scripts use keys that they do not declare; each then stops all threads
+                # BullMQ's scripts use undeclared keys. With this flag, each script blocks all
+                # threads.
                 "--default_lua_flags=allow-undeclared-keys",
                 "--proactor_threads=1",
                 f"--maxmemory={specs.maxmemory(spec)}",

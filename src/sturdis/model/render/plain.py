@@ -47,8 +47,8 @@ NO_TOPOLOGY_CHANGE = (
 CHANGE_IN_TWO_STEPS = "first deploy profile: full with topology: single, and wait until it is ready"
 
 USERS = (
-    # A server that loads a transaction skips what the default user may not run, and no start
-    # script corrects that: docs/decisions/persistence.md#transactions-at-a-restart.
+    # When replaying a transaction, Redis skips commands that the default user may not run, and this
+    # profile has no workaround. See docs/decisions/persistence.md#transactions-at-a-restart.
     structs.replace(APPLICATION, rules=STURDIS.rules),
     STURDIS,
     structs.replace(
@@ -150,9 +150,9 @@ def _with_probe_comments(probe: re.Match[str]) -> str:
 
 
 def _with_users(server: str) -> str:
-    """Return the shell function that starts the server, and gives it its users on standard input.
+    """Return a shell function that starts the server, passing the ACL users on stdin.
 
-    Digests need no quoting, whatever a password contains.
+    Passwords are passed as hashes, so special characters need no quoting.
     """
     required = " ".join(f'"${{{user.variable}:?}}"' for user in USERS)
     lines = {user.name: _user_line(user) for user in USERS}
@@ -186,7 +186,8 @@ def probe(spec: Spec, what: str) -> list[str]:
     """
     cli = f"{spec.engine.kind}-cli"
     if what == "alive" and spec.access.password_secret:
-        # At maxclients the server hangs up after AUTH. The client then fails, but the server lives.
+        # At maxclients the server disconnects after AUTH, so the client fails even though the
+        # server is alive.
         return ["sh", "-c", f"{cli} ping 2>&1 | grep -v 'Could not connect'"]
     if what == "alive":
         return [cli, "ping"]

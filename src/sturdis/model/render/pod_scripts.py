@@ -1,4 +1,4 @@
-"""The scripts in the pod: the start script, the probe, and the count of waiting jobs."""
+"""Render the scripts that run in a pod: startup, probes and job counters."""
 
 import functools
 import pkgutil
@@ -35,7 +35,7 @@ REFUSALS = (
     "server.too_old",
     "server.unknown",
 )
-"""Error codes of the start script, which exits with the status of their family."""
+"""Error codes that the start script can report. Each code's family determines the exit code."""
 
 ANNOTATION_BYTES = 1024
 """Longest AOF annotation line, such as `#TS:`, that servers and redis-check-aof read."""
@@ -67,8 +67,8 @@ set -- --min-replicas-to-write 0
 def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
     """Return the text of `start.sh`, in POSIX sh.
 
-    It replaces itself with the server; or it prints an error with a code of `REFUSALS` and exits
-    with its status.
+    The script either execs the server, or prints an error from `REFUSALS` and exits with the
+    matching exit code.
     """
     head = (
         "# Written by sturdis; edit the spec, not this file.\n"
@@ -92,7 +92,7 @@ def start_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
 
 
 def sentinel_script(spec: Spec, paths: ScriptPaths = IN_A_POD) -> str:
-    """Return the text of `sentinel.sh`, in POSIX sh, which replaces itself with the sentinel."""
+    """Return `sentinel.sh`, the POSIX shell script that execs Sentinel."""
     values = (
         ("exit_statuses", _exit_statuses()),
         ("master_name", metadata.master_name(spec)),
@@ -116,12 +116,12 @@ def _assignments(values: Iterable[tuple[str, str]]) -> str:
 
 
 PROOF_SECONDS = 6 * 3600
-"""Time limit of a test restore of the archive."""
+"""Time limit for a restore test of the backup."""
 
 
 STORE_SECONDS = 600
-"""How long a restoring server waits for the archiver to list or read the store. Far longer than the
-store's own timeouts, since a slow link would otherwise restart the download for ever."""
+"""How long a restoring server waits for the backup process to list or read the backup. This is much
+longer than the storage timeouts, or a slow connection would restart the download forever."""
 
 
 def archive_name(spec: Spec) -> str:
@@ -130,7 +130,7 @@ def archive_name(spec: Spec) -> str:
 
 
 class ArchivePlace(Struct, frozen=True):
-    """The archiver's address, from which a server with an empty volume replicates."""
+    """The address of the backup process, used to restore a server with an empty volume."""
 
     host: str
     port: int
@@ -146,7 +146,7 @@ NEEDED = (
 
 
 def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_POD) -> str:
-    """Return the text of `restore.sh`, in POSIX sh, which ends when the server may start."""
+    """Return `restore.sh`, a POSIX shell script that exits once the server can start."""
     with_users = spec.access.password_secret is not None
     values = [(name, value) for name, value in _values(spec, paths) if name in NEEDED]
     values += [
@@ -173,7 +173,7 @@ def restore_script(spec: Spec, archive: ArchivePlace, paths: ScriptPaths = IN_A_
 
 
 def copy_server_script(folder: str) -> str:
-    """Return the script that makes an image's server runnable in any image, as `folder`/server."""
+    """Return a script that copies the server to `folder`/server so any image can run it."""
     values = (("folder", folder), ("program", f"{folder}/server"))
     return f"set -eu\n{_assignments(values)}{script_part('copy-server.sh')}"
 
@@ -184,7 +184,7 @@ _AWK = re.compile(r"'@(.+\.awk)@'")
 
 @functools.cache
 def script_part(name: str) -> str:
-    """Return a file of `scripts/` without its first paragraph, which is for developers."""
+    """Read a file from `scripts/`, dropping the developer notes in its first paragraph."""
     text = (pkgutil.get_data("sturdis.model.render.scripts", name) or b"").decode()
     return _AWK.sub(_quoted_awk, text[text.index("\n\n") + 1 :])
 
@@ -267,14 +267,14 @@ CHOSEN_PRIORITY = 2
 """The `replica-priority` of a server that the user has chosen as master."""
 
 QUICK_BYTES = 8 << 20
-"""Bytes at the end of an incremental AOF that a probe searches for the stamp, the record of the
-replication position (`model/aof/stamp`)."""
+"""How many bytes at the end of an incremental AOF the probe searches for the replication position
+(see `model/aof/stamp`)."""
 
 ABSENT_SECONDS = 5
-"""How long two replicas that could elect a master wait for the third server."""
+"""How long two replicas wait for the third server before electing a master."""
 
 QUIET_SECONDS = 10
-"""Time after the last write for which a master keeps recording its position in the AOF."""
+"""How long a master keeps recording its position in the AOF after the last write."""
 
 
 def member_script(data: str = metadata.DATA_FOLDER, run_folder: str = metadata.RUN_FOLDER) -> str:
@@ -291,7 +291,7 @@ def _quoted(value: str) -> str:
 
 
 def _rdb_of_releases() -> Iterator[str]:
-    """Yield product, release and newest RDB version, in the order of the releases."""
+    """Yield the product, version and newest RDB format of each server version, in order."""
     for product, releases in servers.NEWEST_RDB.items():
         for release, newest in releases:
             yield f"{product} {_number(release)} {newest}"
@@ -329,7 +329,7 @@ def _write_acl(users: Iterable[User] = redis_conf.USERS) -> str:
 
 
 KUBELET_MARGIN = 1
-"""Seconds by which the probe ends before the kubelet's limit, `liveness.PROBE_SECONDS`."""
+"""The probe times out this many seconds before the kubelet's `liveness.PROBE_SECONDS` limit."""
 
 
 RECEIVED = "received.rdb"
@@ -356,7 +356,8 @@ def probe_script(
 ) -> str:
     """Return the text of `probe.sh alive|ready`, in POSIX sh.
 
-    It prints the server's reply. Exit status: 0: alive or ready; 2: wrong usage; else not.
+    The script prints the server's reply. It exits with 0 if the server is alive or ready, 2 on a
+    usage error, and another code otherwise.
 
     Args:
         port: The server's port without TLS.
@@ -411,7 +412,7 @@ FILE = "queues.lua"
 """Name of the script that counts jobs; the exporter finds it by REDIS_EXPORTER_SCRIPT."""
 
 EVERY_QUEUE = "every-queue.lua"
-"""Name of the script that finds queues by itself, for the alerts."""
+"""Name of the script that automatically discovers queues for the alerts."""
 
 PREFIX = "bull"
 """BullMQ's default prefix."""
@@ -421,7 +422,7 @@ WAITING = {"wait": "LLEN", "prioritized": "ZCARD", "paused": "LLEN"}
 `paused` while the queue is paused."""
 
 MOST_BYTES = 512 << 10
-"""Longest script, in bytes: half of a ConfigMap, which is enough for 1000 names of 256 letters."""
+"""Half of the ConfigMap size limit, which is enough for 1000 queue names of 256 characters."""
 
 _SCRIPT = """\
 #!lua flags=no-writes

@@ -26,7 +26,7 @@ KUBE_SCORE = (
     "container-resources",
     "pod-networkpolicy",
 )
-"""Ignored rules of kube-score, for the same reasons as with the server."""
+"""These kube-score rules are ignored for the same reasons as on the server pod."""
 
 PRUNED_LAST = {"argocd.argoproj.io/sync-options": "PruneLast=true"}
 """When `proxy.everyNode` changes, Argo CD removes the old proxies once the new ones are ready."""
@@ -75,7 +75,8 @@ def _workload(spec: Spec, config: Manifest) -> Manifest:
     digest = {workload.CONFIG_DIGEST: workload.config_digest(config)}
     pods: Manifest = {"replicas": spec.proxy.replicas}
     if spec.proxy.every_node:
-        # A node keeps its proxy until the next is ready, and a lost node holds up no other.
+        # Keep each node's old proxy until the new one is ready, and don't let a failed node block
+        # the rollout.
         surge = {"maxSurge": "100%", "maxUnavailable": 0}
         pods = {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": surge}}
     annotations = PRUNED_LAST | _scanner_annotations(spec)
@@ -148,7 +149,10 @@ def _probe(path: str, *, period: int) -> Manifest:
 
 
 def _variables(spec: Spec) -> Iterator[Manifest]:
-    """Yield the addresses, which the kubelet fills in so that no DNS is needed, and a password."""
+    """Yield the environment variables for the addresses and the password.
+
+    The kubelet fills in the addresses, so the proxy does not depend on DNS.
+    """
     pod_ip = {"fieldRef": {"apiVersion": "v1", "fieldPath": "status.podIP"}}
     yield {"name": haproxy_conf.OWN_ADDRESS, "valueFrom": pod_ip}
     for number in metadata.pod_numbers(spec):

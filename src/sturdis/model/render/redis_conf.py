@@ -1,6 +1,6 @@
-"""redis.conf, with the reason and source of every line, and the users of the server.
+"""Render a commented redis.conf and define the server's ACL users.
 
-`up` and the cluster use the same function; only `ServerSetup` differs.
+Local servers and Kubernetes deployments share this code and differ only in `ServerSetup`.
 """
 
 import functools
@@ -51,11 +51,11 @@ class ServerSetup:
     port: int
     password: str | None = field(default=None, repr=False)
     socket: str = ""
-    """Path of a Unix socket to listen on too; empty: none."""
+    """Path of an additional Unix socket to listen on, or empty for none."""
     certificate: str = ""
-    """Folder with tls.crt and tls.key, to serve TLS too; empty: no TLS."""
+    """Directory containing tls.crt and tls.key, or empty to disable TLS."""
     archived: bool = False
-    """Whether an archiver follows the server."""
+    """Whether a backup process replicates from the server."""
     replication: Replication | None = None
     """The server's role in a Sentinel group; None for a single server."""
 
@@ -92,7 +92,7 @@ def redis_conf(spec: specs.Spec, place: ServerSetup) -> str:
 
 
 def directives(spec: specs.Spec, place: ServerSetup) -> Iterator[Directive]:
-    """Yield the settings in the order of the file."""
+    """Yield the directives in the order they appear in the file."""
     yield from _network(place)
     yield from _append_only_file(spec, place)
     yield from _format_of_the_file()
@@ -359,7 +359,7 @@ class User(Struct, frozen=True):
 
     name: str
     variable: str
-    """Environment variable of the container `redis` with the password."""
+    """The environment variable that holds the password in the `redis` container."""
     rules: tuple[str, ...]
     previous: str = ""
     """Environment variable with a second password during a rotation; empty if not supported."""
@@ -400,8 +400,8 @@ EXPORTER_READS: tuple[str, ...] = (
     "+xlen", "+memory|usage", "+eval", "+evalsha", "+dbsize", "+exists", "+hexists", "+time",
     "+zcount", "+zrange", "+srandmember", "+command|info",
 )  # fmt: skip
-"""Commands of redis_exporter. Its scripts may use no others. They read the members of sets, which
-are ids, but no hash, string, list or stream: those hold the data of jobs."""
+"""The only commands that redis_exporter and its scripts may run. They can read set members, which
+are IDs, but not hashes, strings, lists or streams, which hold job data."""
 
 COMMANDLOG_RULE = """\
 # Only Valkey 8.1 and later have COMMANDLOG. A rule for an unknown command stops the server's start.
@@ -412,8 +412,8 @@ commandlog_rule() {
   esac
 }
 """
-"""A shell function that prints one more rule for the exporter, if the server binary `$1` accepts
-it. The pod decides, because an image's tag or digest need not reveal its version."""
+"""A shell function that prints an extra ACL rule for the exporter if the server binary `$1`
+supports it. The check runs in the pod because an image tag or digest may not reveal the version."""
 
 APPLICATION = User(
     "default",
@@ -421,12 +421,13 @@ APPLICATION = User(
     ("~*", "&*", "+@all", *(rule for rule, _reason in LOST)),
     previous="PREVIOUS_PASSWORD",
 )
-"""The default user, for clients that name none. BullMQ needs every key and channel."""
+"""The user for clients that do not specify a username. BullMQ needs access to all keys and
+channels."""
 
 EXPORTER = User("exporter", "EXPORTER_PASSWORD", ("%R~*", "resetchannels", *EXPORTER_READS))
 
 STURDIS = User("sturdis", "STURDIS_PASSWORD", ("~*", "&*", "+@all"))
-"""The user of Sturdis itself."""
+"""The ACL user that Sturdis connects as."""
 
 OWNERS = {
     metadata.PASSWORD_KEY: APPLICATION,

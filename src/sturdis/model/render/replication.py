@@ -50,7 +50,7 @@ def require_possible(spec: Spec) -> None:
 
 
 def variables(spec: Spec) -> list[Manifest]:
-    """Return the variables with the pod's name and the addresses of all pods' Services.
+    """Return environment variables for the pod name and the per-pod Service addresses.
 
     The kubelet fills them in.
     """
@@ -61,12 +61,12 @@ def variables(spec: Spec) -> list[Manifest]:
 
 
 def conf_name(number: int) -> str:
-    """Return the name of the file with a sentinel's first configuration."""
+    """Return the file name of a Sentinel's initial configuration."""
     return f"sentinel-{number}.conf"
 
 
 def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the first configuration of each sentinel, by file name.
+    """Yield the file name and initial configuration of each Sentinel.
 
     The start script replaces the pod names in it with addresses. Leading comments record each
     pod's address, so that the script can replace one that has changed.
@@ -93,13 +93,13 @@ def sentinel_confs(spec: Spec) -> Iterator[tuple[str, str]]:
 
 
 def _identity(spec: Spec, number: int) -> str:
-    """Return a sentinel's fixed id. With a new id after a lost volume, it would count twice."""
+    """Return a stable Sentinel ID, so it is not counted twice after losing its volume."""
     text = f"{metadata.master_name(spec)}.{number}"
     return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
 def disruption_budget(spec: Spec) -> Manifest:
-    """Return the PodDisruptionBudget: at most one pod is missing when nodes are drained."""
+    """Return a PodDisruptionBudget that lets node drains evict only one pod at a time."""
     return DISRUPTION_BUDGET.manifest(
         metadata=metadata.meta(spec, spec.name),
         spec={"maxUnavailable": 1, "selector": {"matchLabels": metadata.selector(spec)}},
@@ -107,5 +107,5 @@ def disruption_budget(spec: Spec) -> Manifest:
 
 
 def apart(spec: Spec) -> Manifest:
-    """Return the affinity that keeps the pods on different nodes, where there are enough."""
+    """Return an anti-affinity rule that spreads the pods across nodes when possible."""
     return metadata.anti_affinity((100, metadata.selector(spec)))

@@ -1,7 +1,7 @@
-"""sentinel.conf, with the reason and source of every line.
+"""Render sentinel.conf, with a comment explaining each directive.
 
-While a sentinel runs, the file is its own record of who is master, which nobody else may
-write: docs/decisions/sentinel.md#who-is-master.
+A running Sentinel records the current master in this file, so nothing else may write to it. See
+docs/decisions/sentinel.md#who-is-master.
 """
 
 import re
@@ -25,7 +25,7 @@ REPL_TIMEOUT = 60
 """The server's default for `repl-timeout`, in seconds."""
 
 FAILOVER_TIMEOUT = 10_000
-"""Milliseconds after which a failover that does not proceed is given up, and tried again."""
+"""Milliseconds before a stalled failover is aborted and retried."""
 
 PATIENCE = 15.0
 """Seconds to wait for the sentinels to promote a replica. They usually take 4."""
@@ -35,7 +35,7 @@ QUORUM = 2
 
 
 class Peer(Struct, frozen=True):
-    """A sentinel, as the others know it."""
+    """The port and ID that identify a Sentinel to its peers."""
 
     port: int
     identity: str
@@ -98,7 +98,7 @@ def sentinel_conf(setup: SentinelSetup) -> str:
 
 
 def directives(setup: SentinelSetup) -> Iterator[Directive]:
-    """Yield the settings in the order of the file."""
+    """Yield the directives in the order they appear in the file."""
     yield from _access(setup)
     yield from _failover(setup)
     yield from _known(setup)
@@ -175,7 +175,7 @@ class KnownMaster(Struct, frozen=True, order=True):
 
 
 def known_master(text: str, name: str) -> KnownMaster | None:
-    """Read which master a sentinel.conf records; None: it does not say."""
+    """Return the master recorded in a sentinel.conf, or None if there is none."""
     word = re.escape(name)
     monitor = re.search(rf"^sentinel monitor \"?{word}\"? \S+ (\d+) ", text, re.MULTILINE)
     epoch = re.search(rf"^sentinel config-epoch \"?{word}\"? (\d+)", text, re.MULTILINE)
@@ -185,8 +185,8 @@ def known_master(text: str, name: str) -> KnownMaster | None:
 
 
 INTACT = ("^bind ", "^port ", "^sentinel monitor ", "^sentinel current-epoch ")
-"""Patterns that a complete, rewritten sentinel.conf matches. Sentinel writes the last of them after
-the credentials, so it shows that those are there."""
+"""Patterns that a fully rewritten sentinel.conf must match. Sentinel writes the last line after the
+credentials, so a match means they are present too."""
 
 
 def is_intact(text: str) -> bool:
@@ -195,7 +195,7 @@ def is_intact(text: str) -> bool:
 
 
 def relocated(text: str, folder: str) -> str:
-    """Return a sentinel.conf whose `dir` is `folder`: it may have been moved or copied there."""
+    """Set `dir` to `folder` in a sentinel.conf that may have been moved or copied."""
     if f'dir "{folder}"' in text.splitlines():  # as the sentinel rewrites it
         return text
     line = _directive("dir", folder, "", "").line

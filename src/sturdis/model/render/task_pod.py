@@ -1,7 +1,7 @@
 """A temporary pod that runs one `restore` or `archive` command beside a deployment.
 
-It is derived from the archiver that runs, so it has the same image, credentials and network access:
-docs/decisions/archive.md#commands-in-a-cluster.
+The pod is based on the running backup Deployment, so it has the same image, credentials and network
+access. See docs/decisions/archive.md#commands-in-a-cluster.
 """
 
 from collections.abc import Mapping, Sequence
@@ -41,15 +41,15 @@ processes started by `exec`."""
 
 
 class Archived(Struct, frozen=True):
-    """The addresses of a deployment's store and server, as seen from inside the cluster."""
+    """The in-cluster addresses of a deployment's backup location and server."""
 
     store: str
     target: str
-    """The server, or the sentinels of a group."""
+    """The address of the server, or of its Sentinels if it is replicated."""
 
 
 def archived_by(archiver: Manifest) -> Archived:
-    """Return the store and the server in the arguments of the archiver's Deployment."""
+    """Extract the backup location and server address from the backup Deployment's arguments."""
     arguments = _container(archiver, archive.COMPONENT)["args"]
     *_, server, store = arguments
     if "--sentinel" in arguments:
@@ -58,7 +58,7 @@ def archived_by(archiver: Manifest) -> Archived:
 
 
 def command(words: Sequence[str]) -> list[str]:
-    """Return the program and arguments that run `sturdis WORDS` in the pod."""
+    """Return the command line that runs `sturdis` in the pod with the given arguments."""
     return ["sh", "-c", f'echo $$ > {PID_FILE} && exec sturdis "$@"', "sh", *words]
 
 

@@ -45,7 +45,7 @@ def objects(spec: Spec) -> dict[str, Manifest]:
 
 
 def _network_policy(spec: Spec) -> Manifest:
-    """Return the NetworkPolicy, which admits nobody; it does not apply to a port-forward."""
+    """Return a NetworkPolicy that denies all ingress. Port forwarding is not affected."""
     meta = metadata.meta(spec, name(spec), component=COMPONENT)
     return network.ingress_policy(meta, metadata.selector_of(name(spec)))
 
@@ -58,9 +58,9 @@ def _deployment(spec: Spec) -> Manifest:
 
 
 def container(spec: Spec) -> Manifest:
-    """Return the container, with the archiver's access to the server and to the archive."""
+    """Return the container, which uses the same credentials as the backup process."""
     target = archive.sentinels(spec) if metadata.is_replicated(spec) else archive.server(spec)
-    # With a terminal, since a command that changes jobs asks first.
+    # Allocate a terminal, because commands that modify jobs prompt for confirmation.
     words = ("exec", "-it", f"deployment/{name(spec)}", "--", "sturdis")
     command = PLAIN.kubectl(*words, namespace=spec.namespace)
     advice = {COMMAND: command, POD_NAMESPACE: spec.namespace}
@@ -70,7 +70,8 @@ def container(spec: Spec) -> Manifest:
     return {
         "name": COMPONENT,
         "image": spec.tools.image,
-        # On loopback the page needs no password: only `kubectl port-forward` reaches it.
+        # The dashboard needs no password on loopback, where only `kubectl port-forward` can reach
+        # it.
         "args": [word.replace("$", "$$") for word in arguments(spec, target, "127.0.0.1")],
         "env": [*access.get("env", ()), *variables],
         "envFrom": [*access.get("envFrom", ()), urls],

@@ -28,12 +28,12 @@ from sturdis.text import units
 
 
 def _certificate(spec: Spec) -> str:
-    """Return the folder of the server's certificate; empty: it has none."""
+    """Return the TLS certificate directory, or an empty string if TLS is disabled."""
     return metadata.TLS_FOLDER if spec.access.tls_secret else ""
 
 
 def _setup(spec: Spec) -> ServerSetup:
-    """Return where the server listens: on all addresses of the pod, and on IPv6 if there is any."""
+    """Return the server setup for a pod, listening on all IPv4 and available IPv6 addresses."""
     return ServerSetup(
         folder=metadata.DATA_FOLDER,
         bind="* -::*",
@@ -61,7 +61,7 @@ def name(spec: Spec) -> str:
 
 
 def config_map(spec: Spec) -> Manifest:
-    """Return the ConfigMap with the files of the containers.
+    """Return the ConfigMap with the containers' scripts and configuration files.
 
     Raises:
         SpecError: `monitoring.queues` is too long.
@@ -142,7 +142,7 @@ PULLED_ONCE = (
 
 
 def broken_rules(spec: Spec) -> Iterator[tuple[str, str]]:
-    """Yield the rules of scanners that the server's pod breaks on purpose, with the reasons."""
+    """Yield (rule, reason) for each scanner rule that the server pod intentionally violates."""
     if spec.pod.cpu_limit is None:
         yield "CKV_K8S_11", "A CPU limit would throttle the server; it has a request instead."
     yield PULLED_ONCE
@@ -172,10 +172,12 @@ START_PERIOD = 1
 """Seconds between two startup probes."""
 
 UNREADY_PROBES = 3
-"""Failed probes in a row until the pod is unready. Not 1, since `apply` replaces such a pod."""
+"""Consecutive probe failures before the pod is marked unready. This is more than 1 because `apply`
+replaces unready pods."""
 
 EXPORTER_DEFAULT_PORT = 9121
-"""The exporter's port in a pod if the spec has port 0 (any free port), which only `up` supports."""
+"""The exporter port used in a pod when the configured port is 0 (any free port), which only works
+for local servers."""
 
 STEADY_SECONDS = 12
 """`minReadySeconds` with Sentinel. Sentinels discover replicas every 10 s, so a replaced pod can be
@@ -233,12 +235,12 @@ def has_start_script(manifest: Manifest) -> bool:
 
 
 def loads_twice(manifest: Manifest) -> bool:
-    """Return whether a pod or StatefulSet loads a torn file once before it serves."""
+    """Return whether a pod or StatefulSet preloads a truncated AOF before accepting clients."""
     return any(plain.SOCKET in word for word in _command_words(manifest))
 
 
 def survives_torn_write(manifest: Manifest) -> bool:
-    """Return whether the server of a pod or StatefulSet never leaves a transaction open."""
+    """Return whether a pod or StatefulSet recovers safely from a partly written transaction."""
     return loads_twice(manifest) or has_start_script(manifest)
 
 
@@ -285,7 +287,7 @@ def own_volumes(spec: Spec, config: str) -> list[Manifest]:
 
 
 def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
-    """Return a pod's security context, which Pod Security `restricted` admits."""
+    """Return a pod security context that meets the `restricted` Pod Security standard."""
     # OnRootMismatch would skip files that another user wrote into a volume of the right group.
     # The volume has only a few files, so visiting them all costs nothing.
     owner = {"fsGroup": user, "fsGroupChangePolicy": "Always"} if owns_volume else {}
@@ -299,8 +301,8 @@ def run_as(user: int, *, owns_volume: bool = False) -> Manifest:
 
 
 def placement(pod: Pod, *, lost_node_seconds: int | None = None) -> Manifest:
-    """Return the fields of a pod that say where it may run; those without a value are left out."""
-    # Of several tolerations that match a taint, the first one counts.
+    """Return a pod's scheduling fields, omitting any that are empty."""
+    # If several tolerations match a taint, the first one wins.
     tolerations = (*_lost_node_tolerations(lost_node_seconds), *pod.tolerations)
     fields = {
         "nodeSelector": pod.node_selector,
@@ -323,13 +325,13 @@ def _lost_node_tolerations(seconds: int | None) -> Iterator[Toleration]:
 
 
 def _cores(quantity: str | float) -> str:
-    """Return cores as the API server writes them, so that they do not show as drift."""
+    """Format a CPU quantity the way the API server does, to avoid false drift."""
     cores, rest = divmod(specs.millicores(quantity), 1000)
     return f"{specs.millicores(quantity)}m" if rest else str(cores)
 
 
 def cpu_limit(spec: Spec, cores: str | float | None) -> Manifest:
-    """Return a container's CPU limit; none unless the spec has one for the server."""
+    """Return a container's CPU limit, or an empty dict unless `pod.cpuLimit` is set."""
     return {} if spec.pod.cpu_limit is None or cores is None else {"cpu": _cores(cores)}
 
 
@@ -428,7 +430,10 @@ def restore_container(spec: Spec) -> Manifest:
 
 
 def _probes(spec: Spec) -> Manifest:
-    """Return the probes, which read the reply: docs/decisions/supervision.md#probes."""
+    """Return the startup, liveness and readiness probes, which check the server's reply.
+
+    See docs/decisions/supervision.md#probes.
+    """
     period = round(liveness.PROBE_SECONDS)
     timeout = {"timeoutSeconds": period}
     attempts = math.ceil(_budget(spec) / START_PERIOD)
@@ -471,7 +476,8 @@ def _exporter(spec: Spec) -> Manifest:
     variables: list[Manifest] = [
         {"name": "REDIS_ADDR", "value": f"redis://localhost:{REDIS_PORT}"},
         {"name": "REDIS_EXPORTER_WEB_LISTEN_ADDRESS", "value": f":{port}"},
-        # /scrape?target= would send its password to whoever asks; releases before 1.83 have it
+        # /scrape?target= would leak the password to any caller. Versions before 1.83 always expose
+        # it.
         {"name": "REDIS_EXPORTER_DISABLE_SCRAPE_ENDPOINT", "value": "true"},
     ]
     has_scripts = not metadata.is_plain(spec)
@@ -519,7 +525,7 @@ def _config_mount() -> Manifest:
 
 
 def from_secret(variable: str, secret: str, key: str, *, optional: bool = False) -> Manifest:
-    """Return an environment variable with the value of a key of a Secret."""
+    """Return an environment variable that takes its value from a Secret key."""
     source = {"name": secret, "key": key} | ({"optional": True} if optional else {})
     return {"name": variable, "valueFrom": {"secretKeyRef": source}}
 

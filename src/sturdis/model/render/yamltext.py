@@ -19,7 +19,7 @@ _RESERVED = frozenset({"y", "n", "yes", "no", "on", "off", "true", "false", "nul
 """Words, in lower case, that some version reads as a boolean, a number or null."""
 
 _ENDLESS = 1 << 30
-"""Width for folding lines: they are never folded, so that a text search finds everything."""
+"""A line width large enough to disable folding, so that values stay searchable."""
 
 
 Dumper = type[yaml.SafeDumper] | type[yaml.CSafeDumper]
@@ -94,9 +94,9 @@ def document(
     writer: Dumper = _WRITER,
     compact: bool = False,
 ) -> str:
-    """Return a document, with its keys in their order and an optional comment above.
+    """Serialize a value as YAML, preserving key order, with an optional header comment.
 
-    `compact` writes as people do: short collections on one line, fewer quotes, and comments.
+    With `compact`, inline short collections, use fewer quotes and add explanatory comments.
     """
     if compact:
         writer = _COMPACT_WRITER
@@ -110,5 +110,5 @@ def document(
 
 
 def stream(values: Iterable[Mapping[str, Any]], *, compact: bool = False) -> str:
-    """Return several documents as one text for kubectl."""
+    """Serialize values as a multi-document YAML stream for kubectl."""
     return "---\n".join(document(value, compact=compact) for value in values)

@@ -1,4 +1,4 @@
-"""The model of a deployment. `Spec()` is the default one.
+"""The deployment configuration model. `Spec()` gives the default configuration.
 
 Every field's `description` gives its unit, its default, and the reason with its source. `sturdis
 spec show` prints them, and a test compares docs/spec.md with them. A sturdis.yaml contains a spec
@@ -35,7 +35,7 @@ from sturdis.model.spec.watch import Watch
 from sturdis.text import units
 
 IMAGES = {"redis": "redis:8.2.10", "valkey": "valkey/valkey:9.1.2"}
-"""An image of a maintained release without known vulnerabilities, by kind of engine:
+"""The default image for each engine: a maintained version with no known vulnerabilities. See
 docs/decisions/spec.md#default-images."""
 
 
@@ -89,7 +89,10 @@ class Storage(Section, frozen=True):
     ] = None
 
     def __post_init__(self) -> None:
-        """Read an empty class as Helm charts do; to Kubernetes it would mean no provisioning."""
+        """Treat an empty storage class as the cluster default, as Helm charts do.
+
+        Kubernetes would take an empty string to mean no dynamic provisioning.
+        """
         if self.storage_class == "":
             msgspec.structs.force_setattr(self, "storage_class", None)
 
@@ -234,7 +237,7 @@ class Pod(Section, frozen=True):
 
 
 MAXMEMORY_PERCENT = 60
-"""Share of the memory limit for data, in per cent.
+"""Percentage of the memory limit to use for data.
 
 The rest is for a rewrite, which forks and copies every page that is written meanwhile:
 docs/decisions/persistence.md#memory-limit.
@@ -509,7 +512,7 @@ class Spec(Section, frozen=True):
 
 
 def only_ignores(spec: Spec) -> bool:
-    """Return whether a spec has only `ignore` and `expect`, so that it describes no server."""
+    """Return whether a config sets only `ignore` or `expect`, and no server settings."""
     rules_only = Spec(ignore=spec.ignore, expect=spec.expect)
     return bool(spec.ignore or spec.expect) and spec == rules_only
 
@@ -520,25 +523,28 @@ def memory_limit(spec: Spec) -> int:
 
 
 def maxmemory(spec: Spec) -> int:
-    """Return the bytes of data at which the server refuses writes; by default 60 % of the limit."""
+    """Return maxmemory in bytes, which defaults to 60% of the memory limit."""
     if spec.memory.maxmemory is not None:
         return units.parse_bytes(spec.memory.maxmemory)
     return memory_limit(spec) * MAXMEMORY_PERCENT // 100
 
 
 def longest_script(spec: Spec) -> int:
-    """Return the seconds for which a master may be busy without a failover; 0 without sentinels."""
+    """Return how many seconds a master may block before a failover, or 0 without Sentinel."""
     return spec.failover.longest_script_seconds if spec.topology == "sentinel" else 0
 
 
 def max_loss(spec: Spec) -> int | None:
-    """Return how many seconds the archive may lag; None if there is no limit."""
+    """Return the maximum backup lag in seconds, or None if there is no limit."""
     bound = spec.archive.max_loss
     return None if bound is None else int(units.parse_duration(bound))
 
 
 def archive_keep(spec: Spec) -> str | None:
-    """Return `archive.keep` in a form that every release in `tools.image` reads; None: for ever."""
+    """Format `archive.keep` so that any Sturdis version in `tools.image` can parse it.
+
+    Return None if backups are kept forever.
+    """
     if spec.archive.keep is None:
         return None
     seconds = math.ceil(units.parse_duration(spec.archive.keep))
@@ -552,9 +558,9 @@ def storage_size(spec: Spec) -> int:
 
 
 def storage_class(spec: Spec) -> str | None:
-    """Return the StorageClass that a new claim asks for.
+    """Return the StorageClass to request for a new claim.
 
-    None: the cluster's default, or no new claim is made.
+    Return None to use the cluster default, or if an existing claim is used.
     """
     return None if spec.storage.existing_claim else spec.storage.storage_class
 

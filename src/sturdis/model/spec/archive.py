@@ -1,4 +1,4 @@
-"""The section `archive` of a spec."""
+"""The `archive` section of the config file."""
 
 from typing import Annotated
 

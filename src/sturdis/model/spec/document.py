@@ -1,4 +1,4 @@
-"""Reads the encoding and the `format` key, which all YAML files written by users share."""
+"""Encoding and `format` key handling shared by all user-written YAML files."""
 
 import codecs
 import re
@@ -34,7 +34,7 @@ def decode(content: bytes) -> str:
 
 
 def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
-    """Return the parsed text without its key `format`, and its problems.
+    """Parse a YAML document, strip its `format` key, and return it with any problems found.
 
     Args:
         text: The content of the file.
@@ -59,7 +59,7 @@ def read(text: str, kind: str, *, source: str) -> tuple[Text, list[Problem]]:
 
 
 def _version(parsed: Text, text: str) -> int | None:
-    """Return the version that the file states; None: it states no valid one."""
+    """Return the file's declared format version, or None if it is missing or invalid."""
     if not isinstance(parsed.node, yaml.MappingNode):  # a newer format may allow more of YAML
         line = _VERSION_LINE.search(text)
         return int(line[1]) if line else None

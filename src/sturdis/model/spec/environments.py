@@ -1,9 +1,8 @@
 """Environments such as stage and prod, and how they differ from the base.
 
-An environment contains only differences, like a Kustomize overlay: mappings are merged, values and
-lists are replaced, and null removes a value of the base. The value that counts is the one written
-for the environment, else in the base, else the environment's default, else the general default:
-docs/decisions/spec.md#environments.
+An environment only contains overrides, like a Kustomize overlay: mappings are merged, values and
+lists are replaced, and null removes a base value. The order of precedence is the environment, the
+base, the environment's defaults, and the global defaults. See docs/decisions/spec.md#environments.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from sturdis.model.spec import Section, Spec, document, forms
 from sturdis.model.spec.yaml_lines import Path, Text
 
 Tree = Mapping[str, Any]
-"""Nested mappings, as YAML gives them."""
+"""Nested mappings, as parsed from YAML."""
 
 KEY = "environments"
 
@@ -28,7 +27,7 @@ DEFAULTS: Mapping[str, Tree] = {
     "stage": {"storage": {"size": "5Gi"}},
     "prod": {"storage": {"size": "20Gi"}},
 }
-"""The environments of a file that defines none."""
+"""The environments to use when the file does not define any."""
 
 SAME_EVERYWHERE: Mapping[Path, str] = {
     ("name",): "it is part of the address that clients connect to",
@@ -51,14 +50,14 @@ _FORMAT_DESCRIPTION = "Version of this file's format. If omitted, it is 1."
 
 
 class ValueOrigin(Struct, frozen=True):
-    """Where a value is written."""
+    """The location in the config file where a value is set."""
 
     path: Path
-    """The path in the file; that of an environment's value begins with `environments`."""
+    """The key path in the file. For an environment override, it starts with `environments`."""
     line: int
     """Line number, from 1; 0 for an environment's default, which is not in the file."""
     environment: str = ""
-    """The environment; empty: the base."""
+    """The environment name, or empty for the base configuration."""
 
     def __str__(self) -> str:
         if not self.environment:
@@ -69,7 +68,7 @@ class ValueOrigin(Struct, frozen=True):
 
 
 class Deployment(Struct, frozen=True):
-    """One deployment of a file: its spec, and where the values are written."""
+    """The resolved spec for the base or one environment, with the origin of each value."""
 
     spec: Spec
     origins: Mapping[Path, ValueOrigin]
@@ -77,7 +76,7 @@ class Deployment(Struct, frozen=True):
     def written(self, path: Path) -> tuple[ValueOrigin, Path] | None:
         """Return the origin of the value at `path`, and the value's path in the file.
 
-        The origin of an item is that of its whole list.
+        A list item has the same origin as the list that contains it.
         """
         for length in range(len(path), 0, -1):
             origin = self.origins.get(path[:length])
@@ -87,7 +86,7 @@ class Deployment(Struct, frozen=True):
 
 
 def base(text: Text) -> Deployment:
-    """Return the deployment of the base.
+    """Resolve the base configuration.
 
     Raises:
         msgspec.ValidationError: `text` does not match `whole`.
@@ -98,7 +97,7 @@ def base(text: Text) -> Deployment:
 
 
 def environments(text: Text) -> Mapping[str, Deployment]:
-    """Return the deployment of each environment.
+    """Resolve the configuration of each environment.
 
     Raises:
         msgspec.ValidationError: `text` does not match `whole`.
@@ -112,13 +111,13 @@ def names(text: Text) -> Sequence[str]:
 
 
 def overlay(text: Text, name: str) -> Tree:
-    """Return the differences of an environment from the base, its defaults included."""
+    """Return an environment's overrides of the base, including its defaults."""
     default = _unwritten(_defaults(text, name), text.plain)
     return _merged(default, text.plain.get(KEY, {}).get(name, {}))
 
 
 def _defaults(text: Text, name: str) -> Tree:
-    """Return an environment's defaults, unless they are too small for the memory of the spec."""
+    """Return an environment's defaults, unless their storage is too small for maxmemory."""
     default = DEFAULTS.get(name, {})
     spec = msgspec.convert(_values(text, name, default), Spec)
     try:
@@ -154,7 +153,7 @@ def _environment(text: Text, name: str) -> Deployment:
 
 
 def leaves(tree: Tree, path: Path = ()) -> Iterator[tuple[Path, Any]]:
-    """Yield every value of a tree with its path; a list is one value."""
+    """Yield (path, value) for every leaf in a tree, treating lists as leaves."""
     for key, value in tree.items():
         if isinstance(value, Mapping):
             yield from leaves(value, (*path, key))
@@ -223,7 +222,7 @@ def whole() -> type[msgspec.Struct]:
 
 
 def _overlay_of(section: type[msgspec.Struct], path: Path = ()) -> type[msgspec.Struct]:
-    """Return the type of an environment's differences in `section`: any of its keys, or null."""
+    """Build the override type for `section`, in which keys are optional and nullable."""
     fields = []
     for field in msgspec.structs.fields(section):
         here = (*path, field.encode_name)
@@ -238,7 +237,7 @@ def _overlay_of(section: type[msgspec.Struct], path: Path = ()) -> type[msgspec.
 
 
 def _or_null(annotated: Any) -> Any:
-    """Return a field's type with null; of a mapping, each value may be null too."""
+    """Make a field type nullable, including its values if it is a mapping."""
     kind = annotated.__origin__
     if get_origin(kind) is not dict:
         return annotated | None

@@ -1,4 +1,4 @@
-"""The section `failover` of a spec."""
+"""The `failover` section of the config file."""
 
 from typing import Annotated
 

@@ -1,7 +1,7 @@
 """Reads a sturdis.yaml, or reports every problem in it with its line.
 
-It is checked in three steps, each of which reports all that it finds: pitfalls of YAML
-(`yaml_lines`), the form of keys and values (`schema`), and what they mean together (`rules`).
+Validation has three stages, and each reports every problem it finds: YAML pitfalls (`yaml_lines`),
+key and value formats (`schema`), and consistency between settings (`rules`).
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,7 +19,7 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted
 
 MAX_BYTES = yaml_lines.MAX_BYTES
-"""Longest spec that is accepted, in bytes."""
+"""Maximum size of a config file, in bytes."""
 
 
 class SpecFile(Struct, frozen=True):
@@ -33,7 +33,7 @@ class SpecFile(Struct, frozen=True):
     """The differences of each environment from the base."""
 
     def deployment(self, environment: str | None) -> Deployment:
-        """Return the deployment of an environment; None: the base.
+        """Return the deployment for an environment, or the base if `environment` is None.
 
         Raises:
             UsageError: `usage`: there is no such environment.
@@ -54,7 +54,7 @@ class SpecFile(Struct, frozen=True):
 
 
 def parse(text: str, *, source: str, environment: str | None = None) -> Spec:
-    """Return the spec of an environment in `text`; None: that of the base.
+    """Parse `text` and return the spec for `environment`, or the base spec if it is None.
 
     Raises:
         SpecError: `spec.invalid`, with all problems and their lines.
@@ -96,7 +96,7 @@ def read(text: str, *, source: str) -> SpecFile:
 
 
 def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
-    """Yield the problems of the base, and those that only an environment has."""
+    """Yield the problems in the base config, then any that are specific to an environment."""
     names = tuple(file.environments)
     reported = set()
     for broken in _broken(file.base, names):
@@ -111,12 +111,13 @@ def _broken_rules(file: SpecFile, text: Text) -> Iterator[Problem]:
 
 
 def _broken(deployment: Deployment, environments: tuple[str, ...]) -> Iterator[Broken]:
-    """Yield the broken rules, including an explicit request for a dashboard in a plain profile."""
+    """Yield rule violations, including enabling the dashboard with the plain profile."""
     spec = deployment.spec
     yield from rules.broken(spec, environments)
     dashboard, profile = deployment.written(rules.DASHBOARD), deployment.written(("profile",))
     if spec.profile == "plain" and spec.monitoring.dashboard and dashboard and profile:
-        # A plain environment of a full base drops the dashboard, as it drops the default.
+        # A plain environment silently drops a dashboard inherited from a full base, just like the
+        # default one.
         is_inherited = profile[0].environment and not dashboard[0].environment
         if not is_inherited:
             yield rules.beyond_plain(rules.DASHBOARD, "the dashboard")
@@ -131,7 +132,7 @@ def _in_environment(name: str, deployment: Deployment, broken: Broken) -> str:
 
 
 def _line(text: Text, deployment: Deployment, broken: Broken) -> int:
-    """Return the line of the first value at fault in the file, preferring the environment's."""
+    """Return the line of the first offending value, preferring environment overrides."""
     paths = (broken.path, *broken.others)
     written = filter(None, map(deployment.written, paths))
     for _origin, path in sorted(written, key=lambda entry: not entry[0].environment):

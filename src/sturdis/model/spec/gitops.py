@@ -1,4 +1,4 @@
-"""The section `gitops` of a spec."""
+"""The `gitops` section of the config file."""
 
 from typing import Annotated
 

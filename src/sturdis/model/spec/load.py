@@ -1,4 +1,4 @@
-"""Finds and reads the spec for a command."""
+"""Locate and load the config file."""
 
 import os
 import sys
@@ -18,17 +18,19 @@ logger = Logger(__name__)
 
 
 SPEC_FILE = "sturdis.yaml"
-"""The spec in the current folder, which is read by default."""
+"""The config file that is read from the current directory by default."""
 
 SHORT_SPEC_FILE = "sturdis.yml"
 """Alternative name of the default spec file."""
 
 SPEC_VARIABLE = "STURDIS_SPEC"
-"""Environment variable with the path of the spec."""
+"""Environment variable that holds the path of the config file."""
 
 
 def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
-    """Return the spec at `path`, else at STURDIS_SPEC, else in this folder, else the default.
+    """Load the config from `path`, STURDIS_SPEC or the current directory, in that order.
+
+    Return the defaults if no file is found.
 
     Args:
         path: The file.
@@ -45,7 +47,7 @@ def load_spec(path: Path | None = None, environment: str | None = None) -> Spec:
 def load_with_retention(
     path: Path | None = None, environment: str | None = None
 ) -> tuple[Spec, float | None]:
-    """Do as `load_spec`, and also return `archive.keep` in seconds if the file itself sets it.
+    """Like `load_spec`, but also return `archive.keep` in seconds if it is set explicitly.
 
     Raises:
         SturdisError: As for `load_spec`.
@@ -64,7 +66,7 @@ STDIN = "-"
 
 
 def load_spec_file(path: Path | None = None) -> "SpecFile":
-    """Return the content of a spec file, found as by `load_spec`.
+    """Load a config file, using the same search order as `load_spec`.
 
     Raises:
         SpecError: `spec.unreadable`, or `spec.invalid` with all problems and their lines.
@@ -81,9 +83,10 @@ def load_spec_file(path: Path | None = None) -> "SpecFile":
 
 
 def load_rules() -> tuple[Spec, SpecError | FormatError | None]:
-    """Return the default spec for its `expect` and `ignore`, and its error if it has one.
+    """Load the default config's `expect` and `ignore` rules, along with any load error.
 
-    A server at an address is not compared with that spec, so the valid entries still apply.
+    A server specified by address is not compared with the config, so the valid rules still apply if
+    the file has errors.
     """
     if os.environ.get(SPEC_VARIABLE) == STDIN:  # it can be read only once
         return Spec(), None
@@ -106,7 +109,7 @@ def has_default_file() -> bool:
 
 
 def duplicate_warning() -> str:
-    """Return a warning if the default spec is in this folder under both names; empty: it is not.
+    """Return a warning if both sturdis.yaml and sturdis.yml exist, or an empty string.
 
     Files that differ get no warning here: loading them is an error.
     """
@@ -124,7 +127,7 @@ def duplicate_warning() -> str:
 
 
 def _in_this_folder() -> Path | None:
-    """Return the spec in the current folder, under either name; a broken link counts."""
+    """Find the config file in the current directory, even if it is a broken symlink."""
     paths = [Path(name) for name in (SPEC_FILE, SHORT_SPEC_FILE) if os.path.lexists(name)]
     if len(paths) > 1 and _read_text(paths[0]) != _read_text(paths[1]):
         raise SpecError(

@@ -1,4 +1,4 @@
-"""Single settings of a spec by their dotted keys, such as `memory.limit`."""
+"""Read and override individual settings by dotted key, such as `memory.limit`."""
 
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -32,7 +32,7 @@ def differences(base: Spec, other: Spec) -> Settings:
 
 
 def nested(flat: Settings) -> dict[str, Any]:
-    """Return settings as nested mappings, as a file has them."""
+    """Convert dotted keys to the nested mappings used in the config file."""
     tree: dict[str, Any] = {}
     for key, value in flat.items():
         *sections, last = key.split(".")

@@ -1,4 +1,4 @@
-"""The section `proxy` of a spec."""
+"""The `proxy` section of the config file."""
 
 from typing import Annotated
 

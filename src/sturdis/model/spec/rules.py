@@ -1,7 +1,7 @@
-"""Finds values that have a valid form but cannot work, alone or together.
+"""Detect config values that are well-formed but unusable or in conflict.
 
-Each rule judges one complete deployment; model/spec/file applies them to the base and to every
-environment, and adds the lines.
+Each rule validates one fully resolved deployment. model/spec/file applies the rules to the base and
+every environment, and adds line numbers.
 """
 
 from collections.abc import Collection, Iterator
@@ -43,32 +43,32 @@ docs/decisions/spec.md#rejected-values.
 """
 
 MOST_PERCENT = 90
-"""Highest maxmemory, in per cent of the memory limit.
+"""Upper limit for maxmemory, as a percentage of the memory limit.
 
 The server itself needs memory beside its data, and a rewrite copies what changes:
 docs/decisions/persistence.md#memory-limit.
 """
 
 LONGEST_ARCHIVED = 46
-"""Longest name of a deployment with an archive. Its CronJob adds `-proof`, and may have at most 52
-characters."""
+"""Maximum deployment name length when backups are enabled. The CronJob name appends `-proof` and is
+limited to 52 characters."""
 
 KUBERNETES_OWN = ("kube-system", "kube-public", "kube-node-lease")
 """Namespaces of Kubernetes' own components."""
 
 
 class Broken(Struct, frozen=True):
-    """A rule that a spec breaks."""
+    """A violation of a config validation rule."""
 
     path: Path
-    """The value at fault."""
+    """The path of the offending value."""
     what: str
     others: tuple[Path, ...] = ()
     """Other values that the rule depends on."""
 
 
 def broken(spec: Spec, environments: Collection[str] = ()) -> Iterator[Broken]:
-    """Yield the rules that `spec` breaks, in a file with these environments."""
+    """Yield the rule violations in `spec`, given the environments that its file defines."""
     if spec.namespace in KUBERNETES_OWN:
         what = (
             f"{spec.namespace} is a system namespace. Its pods would violate the Pod Security rules"
@@ -202,13 +202,13 @@ def _profile(spec: Spec) -> Iterator[Broken]:
 
 
 def beyond_plain(path: Path, needed: str) -> Broken:
-    """Return the problem of a key that needs something which the plain profile does not render."""
+    """Return the violation for a setting that the plain profile does not support."""
     what = f"profile: plain does not include {needed}; remove this key, or use profile: full"
     return Broken(path, what, (("profile",),))
 
 
 def archive_advice(spec: Spec) -> str:
-    """Return the change to the spec that gives a deployment an archive."""
+    """Return instructions for enabling backups in the config file."""
     keys = "profile: full and archive.store" if spec.profile == "plain" else "archive.store"
     return f"set {keys} in sturdis.yaml"
 
@@ -349,7 +349,7 @@ def _pod(spec: Spec) -> Iterator[Broken]:
 
 
 def _wrong_toleration(toleration: Toleration) -> str:
-    """Return why Kubernetes would refuse a toleration; empty: it would not."""
+    """Return why Kubernetes would reject a toleration, or an empty string if it is valid."""
     if toleration.operator == "Exists" and toleration.value:
         return "value must be empty if operator is Exists"
     if toleration.operator != "Exists" and toleration.key is None:

@@ -1,4 +1,4 @@
-"""Finds the valid entries of `expect` and `ignore` in a spec that has a mistake somewhere."""
+"""Recover the valid `expect` and `ignore` entries from an invalid config file."""
 
 import re
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ _ITEM = re.compile(r"\s*-\s*(.+)")
 
 
 def salvage(text: str) -> Spec:
-    """Return a spec with only these entries."""
+    """Return a spec with only the valid `expect` and `ignore` entries from `text`."""
     expected = [entry for entry in _entries(text, "expect") if not expectations.objection(entry)]
     ignored = [entry for entry in _entries(text, "ignore") if not ignore.objection(entry)]
     return Spec(expect=tuple(dict.fromkeys(expected)), ignore=tuple(dict.fromkeys(ignored)))

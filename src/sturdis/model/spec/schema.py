@@ -1,7 +1,7 @@
 """The JSON Schema of a sturdis.yaml, and the messages for values that do not match it.
 
-msgspec decides whether a spec is valid, and stops at the first problem. Only then the schema, which
-is derived from the same types, finds the others: docs/decisions/spec.md#strict-parsing.
+msgspec validates the config, but stops at the first problem. If it fails, a schema derived from the
+same types is used to find the remaining problems. See docs/decisions/spec.md#strict-parsing.
 """
 
 import re
@@ -24,10 +24,10 @@ IDENTIFIER = "urn:sturdis:spec"
 """The schema's `$id`. It is a URN, so that validators do not try to fetch it."""
 
 SECRETS = (("passwordSecret",), ("secret",))
-"""Ends of the paths whose values name a Secret."""
+"""Path suffixes of the settings that hold a Secret name."""
 
 DURATIONS: Mapping[Path, str] = {("archive", "keep"): "d", ("archive", "maxLoss"): "s"}
-"""Ends of the paths whose values are durations, with their usual unit."""
+"""Maps the path suffix of each duration setting to its usual unit."""
 
 MOST_PROBLEMS = 20
 """Maximum number of problems in one error message."""
@@ -95,7 +95,7 @@ def _schema_violations(text: Text) -> Iterator[Problem]:
 
 
 def _missed_by_schema(text: Text) -> list[Problem]:
-    """Return numbers such as 9121.0, which are whole for a JSON Schema but not for msgspec."""
+    """Report numbers like 9121.0, which JSON Schema accepts as integers but msgspec rejects."""
     return [
         Problem(text.line(path), f"{_path_prefix(path)}{value} must be written as an integer")
         for path, value in environments.leaves(text.plain)

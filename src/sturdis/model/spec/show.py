@@ -19,9 +19,9 @@ WIDTH = 90
 
 
 def annotated(file: SpecFile, environment: str | None = None) -> str:
-    """Return the deployment of an environment as YAML; None: the base with its environments.
+    """Render an environment's config as YAML, or the whole file if `environment` is None.
 
-    Above each key is its meaning, and after a value that was set is its origin.
+    Each key is preceded by its description, and each explicit value is followed by its origin.
 
     Raises:
         UsageError: `usage`: there is no such environment.

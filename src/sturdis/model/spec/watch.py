@@ -1,4 +1,4 @@
-"""The section `monitoring.watch` of a spec."""
+"""The `monitoring.watch` section of the config file."""
 
 from typing import Annotated
 

@@ -1,4 +1,4 @@
-"""Parses YAML to plain values with known lines, and rejects YAML's pitfalls.
+"""Parse YAML strictly, keeping track of line numbers.
 
 In YAML, `no` is false, `010` is eight, `1:30` is ninety, the last of two equal keys wins, and ten
 lines of aliases expand to gigabytes. Each is reported with its line, in time proportional to the
@@ -14,10 +14,10 @@ import yaml
 from msgspec import Struct
 
 MAX_BYTES = 64 << 10
-"""Longest spec that is accepted, in bytes; one with every key and its comment has 6 KiB."""
+"""Maximum config file size. A file with every key and its comment is about 6 KiB."""
 
 DEEPEST = 16
-"""Deepest nesting that is accepted; a spec has five levels."""
+"""Maximum nesting depth. A config file uses five levels."""
 
 MOST_DIGITS = 19
 """Digits of the largest 64-bit number."""
@@ -27,12 +27,12 @@ Path = tuple[str | int, ...]
 
 
 def dotted(path: Path) -> str:
-    """Return a path as people write it: monitoring.exporter.port."""
+    """Format a path in dotted notation, such as monitoring.exporter.port."""
     return ".".join(map(str, path))
 
 
 class Problem(Struct, frozen=True, order=True):
-    """A problem in a file: its line, from 1, and one line of text."""
+    """A problem in a file, with a 1-based line number and a one-line message."""
 
     line: int
     what: str
@@ -42,13 +42,16 @@ class Problem(Struct, frozen=True, order=True):
 
 
 class Text(Struct, frozen=True, dict=True):
-    """A parsed text: its plain value, and the node that knows the lines."""
+    """A parsed YAML document, along with the node tree that holds its line numbers."""
 
     plain: Any
     node: yaml.Node | None = None
 
     def line(self, path: Path, *, key: bool = False) -> int:
-        """Return the line, from 1, of the value at `path` or its key, or of the enclosing value."""
+        """Return the 1-based line number of the value at `path`, or of its key.
+
+        If the path does not exist, use the nearest enclosing value.
+        """
         for length in range(len(path), 0, -1):
             if path[:length] in self._lines:
                 key_line, value_line = self._lines[path[:length]]
@@ -57,7 +60,7 @@ class Text(Struct, frozen=True, dict=True):
 
     @cached_property
     def _lines(self) -> Mapping[Path, tuple[int, int]]:
-        """The lines of key and value by path."""
+        """Maps each path to the line numbers of its key and value."""
         return {} if self.node is None else dict(_lines(self.node, ()))
 
 
@@ -174,7 +177,7 @@ def _key_problem(key: yaml.Node) -> str:
 
 
 def _value_problem(node: yaml.Node) -> str:
-    """Return why YAML gives a value another meaning than it seems to have; empty: it does not."""
+    """Explain why YAML would misinterpret a value, or return an empty string if it is fine."""
     kind = node.tag.removeprefix(_TAG)
     if not isinstance(node, yaml.ScalarNode):
         return "" if kind in ("map", "seq") else f"a {kind} is not allowed here"
@@ -206,7 +209,7 @@ def _number_problem(kind: str, value: str, shown: str) -> str:
 
 
 def _unprintable(text: str) -> str:
-    """Return the problem of an invisible character in a key or value, if there is one."""
+    """Return an error message if `text` has an unprintable character, or an empty string."""
     # Between letters of Persian and Indic scripts, a joiner is part of the spelling.
     for char in re.sub("(?<=[^\\x00-\\x7f])[\u200c\u200d](?=[^\\x00-\\x7f])", "", text):
         if char in "\r\n\x85\u2028\u2029":

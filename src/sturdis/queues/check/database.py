@@ -1,4 +1,4 @@
-"""The check of one database on one master.
+"""Check the queues in one database on one master.
 
 A suspect is a job id or key that looked wrong in the first pass, perhaps only because its job was
 moving. It is reported only if two later inspections find the same problem.
@@ -49,10 +49,10 @@ class Budget(Struct, frozen=True):
     settle_seconds: float = 1.0
     """Pause between the two inspections of a suspect: some clients need two calls per change."""
     first_pages: bool = False
-    """Whether no more than the first page of each state is read, however much time is left."""
+    """Whether to read only the first page of each state, regardless of the time left."""
 
     def share(self, parts: int) -> "Budget":
-        """Return the budget of one of several databases."""
+        """Return an equal share of the budget for one of `parts` databases."""
         return replace(self, seconds=self.seconds / parts, keys=self.keys / parts)
 
 
@@ -156,7 +156,7 @@ class DatabaseCheck:
                 self.index.suspect(queue, Topic.OWN_KEY, [(b"paused", 0)])
 
     def _suspect_shared(self, deadline: float) -> None:
-        """Mark as suspect the ids whose hashes another queue's `keyPrefix` may have put here."""
+        """Flag IDs whose hashes may belong to another queue that uses `keyPrefix`."""
         walked = {*self.chosen}
         for queue, checked in self.chosen.items():
             for other in checked.rivals.get(queue, ()):

@@ -22,7 +22,10 @@ _FIRST_MEMBER: dict[str, Command] = {
 
 
 def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
-    """Flag apparent leaks that are unsafe to delete: unproven as jobs, or with foreign keys."""
+    """Flag apparent leaks that are unsafe to delete.
+
+    A leak is unsafe if nothing proves it was a job, or if it has keys that BullMQ did not write.
+    """
     ids = [job for job, facts in jobs.items() if invariants.judge_job(facts) in invariants.LEAKS]
     if not ids:
         return
@@ -37,7 +40,7 @@ def weigh(checked: CheckedQueue, jobs: dict[bytes, JobFacts]) -> None:
 
 
 def known_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> set[bytes]:
-    """Return the ids that the queue's events, counter or schedulers show to have been jobs."""
+    """Return the IDs confirmed as jobs by the queue's events, ID counter or schedulers."""
     counter_before_events = _read_events(checked)
     known = checked.index.named(checked.queue, ids)
     known.update(job for job in ids if invariants.is_counted(job, counter_before_events))
@@ -58,7 +61,7 @@ def _read_events(checked: CheckedQueue) -> int:
     if checked.counter_before_events is None:
         adds = checked.counter_before_events = 0
         latest = events.read_range(checked.link, checked.queue, "XREVRANGE", "+", "-")
-        with suppress(RefusedError):  # without the events, the counter proves no id
+        with suppress(RefusedError):  # without the events, the counter cannot confirm any ID
             for event in islice(latest, MAX_EVENTS):
                 adds += event.kind == "added"
                 names = [] if event.job is None else [event.job]

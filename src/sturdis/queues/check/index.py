@@ -32,7 +32,7 @@ CREATE INDEX by_subject ON findings (round, queue, topic, subject);
 """
 
 BATCH = 100
-"""Suspects that are read together."""
+"""Number of suspects to read per batch."""
 
 _MAX_SQL_VARIABLES = 900
 """Older SQLite allows 999 in one statement."""
@@ -56,7 +56,8 @@ class Topic(IntEnum):
 class Finding(NamedTuple):
     """One instance of a problem.
 
-    `stamp` is a fingerprint of the data. A finding is confirmed if a later reading gives the same.
+    `stamp` is a fingerprint of the data. A finding is confirmed if a later read produces the same
+    fingerprint.
     """
 
     kind: Kind
@@ -73,7 +74,7 @@ class Finding(NamedTuple):
 
 
 class Index:
-    """List entries, suspects and findings of any number of queues."""
+    """Stores the list entries, suspects and findings of all checked queues in SQLite."""
 
     def __init__(self, database: sqlite3.Connection) -> None:
         self._database = database
@@ -121,17 +122,17 @@ class Index:
         return (job for (job,) in rows)
 
     def add_named(self, queue: Queue, ids: Iterable[bytes]) -> None:
-        """Record ids that an event of the queue names."""
+        """Record job IDs that appear in the queue's events."""
         rows = [(self._number(queue), job) for job in ids]
         self._database.executemany("INSERT OR IGNORE INTO named VALUES (?, ?)", rows)
 
     def named(self, queue: Queue, ids: Iterable[bytes]) -> set[bytes]:
-        """Return those of these ids that were recorded by `add_named`."""
+        """Return the subset of `ids` recorded by `add_named`."""
         query, number = "SELECT 1 FROM named WHERE queue = ? AND id = ?", self._number(queue)
         return {job for job in ids if self._database.execute(query, (number, job)).fetchone()}
 
     def suspect(self, queue: Queue, topic: Topic, sizes: Iterable[tuple[bytes, int]]) -> int:
-        """Record suspects, each with the memory of its keys that no state accounts for, in bytes.
+        """Record suspects, each with its unattributed memory usage in bytes.
 
         Return how many were given.
         """
@@ -203,7 +204,7 @@ class Index:
         return number, int(size)
 
     def findings(self, round_: int, queue: Queue, kind: Kind) -> Iterator[Finding]:
-        """Yield the findings of a kind, numeric ids in their order."""
+        """Yield the findings of one kind, sorting numeric IDs by value."""
         rows = self._database.execute(
             "SELECT name, stamp, evidence, label, related, count, child FROM findings"
             " WHERE round = ? AND queue = ? AND kind = ? ORDER BY length(name), name",

@@ -21,7 +21,7 @@ MAX_UNGROUPED_STATES = 2
 
 
 def inspect(checked: CheckedQueue, ids: Sequence[bytes], now_ms: int) -> Iterator[Finding]:
-    """Yield what is wrong with these ids."""
+    """Yield a finding for each of these job IDs that has a problem."""
     jobs = _read_settled(checked, [job for job in ids if job not in RESERVED])
     _read_hashes(checked, jobs)
     _read_parents(checked, jobs)
@@ -117,7 +117,8 @@ def _read_parents(checked: CheckedQueue, jobs: Jobs) -> None:
     for job, parent in children.items():
         key = checked.queue.key(job)
         commands += [("EXISTS", parent), ("HMGET", key, "parent", "finishedOn", "timestamp")]
-    replies = iter(checked.link.call_all(commands) if commands else ())  # a refusal proves nothing
+    # A rejected command is inconclusive.
+    replies = iter(checked.link.call_all(commands) if commands else ())
     for job, exists, fields in zip(children, replies, replies, strict=True):
         if exists == 0 and isinstance(fields, tuple) and fields[2] and not fields[1]:
             is_lost = not invariants.may_outlive_parent(fields[0] or b"")
@@ -202,7 +203,7 @@ def _find_claims(checked: CheckedQueue, jobs: Jobs) -> None:
 
 
 def _counted(states: Sequence[str]) -> list[str]:
-    """Return the states of an id; a long run of the same one is named once."""
+    """Return a job's states, collapsing repeats into counts if the list is long."""
     if len(states) <= MAX_UNGROUPED_STATES:
         return list(states)
     return [f"{state} {n} times" if n > 1 else state for state, n in Counter(states).items()]
@@ -236,7 +237,7 @@ def _evidence(kind: Kind, job: JobFacts, now_ms: int) -> str:
 
 
 def inspect_high_ids(checked: CheckedQueue, ids: Sequence[bytes]) -> Iterator[Finding]:
-    """Yield the jobs whose ids the counter will hand out again, unless a client chose them."""
+    """Yield findings for jobs with auto-generated IDs that are ahead of the ID counter."""
     key = checked.queue.key
     (counter,) = ask(checked.link, [("GET", key("id"))])
     above = [job for job in ids if int(job) > count(counter)]

@@ -17,7 +17,8 @@ from sturdis.queues.check.index import Topic
 from sturdis.queues.check.states import CheckedQueue, scored_states
 
 SAMPLES = 64
-"""Entries of a key that MEMORY USAGE measures: all fields of a job, and a sample of a long list."""
+"""How many entries MEMORY USAGE samples per key. This covers all of a job's fields, but only part
+of a long list."""
 
 EXAMPLES = 5
 
@@ -102,9 +103,10 @@ class Census:
         self.remains: dict[Queue, Tally] = defaultdict(Tally)
         """Job hashes and logs under a name that is not an existing queue."""
         self.former: set[Queue] = set()
-        """The names in `remains` that were provably queues, since they have a complete job."""
+        """The names in `remains` that are known to be deleted queues, because they contain a
+        complete job."""
         self.outside: dict[bytes, Tally] = defaultdict(Tally)
-        """Other keys, by their prefix with its colon."""
+        """Keys outside any queue, grouped by prefix (including the colon)."""
         self.suspects = 0
 
     def add(self, keys: Sequence[bytes], *, measure_outside: bool) -> None:
@@ -179,7 +181,7 @@ class Census:
         commands = [
             (b"HMGET", queue.key(key.suffix), b"timestamp", b"parentKey", b"finishedOn")
             for queue, key in keys
-            # Reading a queue's own keys as jobs would raise the server's count of errors.
+            # Reading a queue's fixed keys as jobs would increase the server's error counters.
             if key.suffix not in RESERVED
         ]
         hashes = iter(ask(self._link, commands))

@@ -42,7 +42,8 @@ def inspect_parents(
     errors = [
         ("HGET", child or key(job), "failedReason") for (job, _), child in first_child.items()
     ]
-    reasons = budget.call_all(checked.link, errors)  # a parent is stuck even if that is unread
+    # The parent is stuck even if the reason cannot be read.
+    reasons = budget.call_all(checked.link, errors)
     for ((job, kind), child), added, reason in zip(
         first_child.items(), timestamps, reasons, strict=True
     ):
@@ -60,7 +61,7 @@ def inspect_parents(
 
 
 def inspect_deduplication(checked: CheckedQueue, names: Sequence[bytes]) -> Iterator[Finding]:
-    """Yield the deduplication keys that no job will delete."""
+    """Yield findings for stale deduplication keys that no job will ever delete."""
     link, key = checked.link, checked.queue.key
     replies = zip(names, ask(link, [("GET", key(b"de:" + name)) for name in names]), strict=True)
     owners = {name: job for name, job in replies if isinstance(job, bytes)}
@@ -104,7 +105,7 @@ def _was_deduplicated(checked: CheckedQueue, name: bytes, job: bytes, fields: Jo
 
 
 def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterator[Finding]:
-    """Yield keys of the wrong type, and a list `paused` that no resume will empty."""
+    """Yield findings for keys of the wrong type and for jobs stranded in the `paused` list."""
     link, key = checked.link, checked.queue.key
     types = ask(link, [("TYPE", key(suffix)) for suffix in suffixes])
     for suffix, actual in zip(suffixes, map(text, types), strict=True):
@@ -124,7 +125,7 @@ def inspect_own_keys(checked: CheckedQueue, suffixes: Sequence[bytes]) -> Iterat
 
 
 def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -> Iterator[Finding]:
-    """Yield what is wrong with the schedulers of a queue, and with their jobs."""
+    """Yield findings for a queue's schedulers and their jobs."""
     running: list[tuple[Scheduler, ScheduledJob]] = []
     jobless: list[tuple[Scheduler, ScheduledJob | None]] = []
     for scheduler, job in _read_schedulers(checked, is_sample=is_sample):
@@ -137,7 +138,7 @@ def inspect_schedulers(checked: CheckedQueue, now_ms: int, *, is_sample: bool) -
     is_adding = any(job.startswith(layout.SCHEDULED) for job in strings(active))
     for scheduler, last in jobless:
         if not scheduler.has_template and is_adding and scheduler.due_ms > now_ms:
-            continue  # older releases advance the time first, and add the job with a second call
+            continue  # older versions advance the time first and add the job in a second call
         if job := _job_by_time(checked, scheduler, taken):
             running.append((scheduler, job))
         elif kind := model.judge(scheduler, last, now_ms):
@@ -210,7 +211,7 @@ def _finding(kind: Kind, scheduler: Scheduler, evidence: str) -> Finding:
 
 
 def _stray_jobs(checked: CheckedQueue, taken: set[bytes], now_ms: int) -> Iterator[Finding]:
-    """Yield future delayed jobs of schedulers that match no scheduler's next run time."""
+    """Yield findings for future scheduled jobs that do not match any scheduler's next run."""
     link, key = checked.link, checked.queue.key
     future = (job for job in checked.index.scheduled(checked.queue, now_ms) if job not in taken)
     while ids := [*islice(future, BATCH)]:

@@ -1,4 +1,4 @@
-"""Turns the findings and tallies of a database into problems and a memory breakdown."""
+"""Convert a database's findings and key statistics into problems and a memory breakdown."""
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
@@ -47,7 +47,10 @@ _STATE_OF = {state.part.encode(): state.name for state in STATES}
 def problems_of(
     check: DatabaseCheck, connected: Sequence[WorkerConnection] | None
 ) -> Iterator[Problem]:
-    """Yield the problems of a database; `connected` are the workers, None if not visible."""
+    """Yield the problems found in a database.
+
+    `connected` lists the connected workers, or is None if they cannot be listed.
+    """
     for queue in check.chosen:
         by_kind: dict[Kind, Problem] = {}
         for kind, cases, size, _squares in check.index.totals(LAST_ROUND, queue):
@@ -86,7 +89,7 @@ def _names(suffixes: Iterable[bytes]) -> tuple[str, ...]:
 
 
 def _remains(check: DatabaseCheck) -> list[tuple[Queue, Tally]]:
-    """Return the tallies of keys that deleted queues have left behind.
+    """Return statistics for the keys left behind by deleted queues.
 
     A name is skipped if a queue exists under it after all, or if ioredis's `keyPrefix` explains it.
     """
@@ -146,7 +149,7 @@ def _score(reply: Reply) -> int:
 
 
 def shares_of(check: DatabaseCheck) -> Iterator[MemoryShare]:
-    """Yield the memory of a database, extrapolated if only a part of its keys was scanned."""
+    """Yield a database's memory breakdown, extrapolating if the key scan was partial."""
     if not check.measure:
         return
     fraction = check.scanned / check.total if check.scanned else 1.0
@@ -194,7 +197,7 @@ def _share(queue: Queue | None, kind: str, tally: Tally, fraction: float) -> Mem
 
 
 def merge_shares(shares: Iterable[MemoryShare]) -> tuple[MemoryShare, ...]:
-    """Return the shares with those of the same name added up, the largest first."""
+    """Merge memory shares that have the same label, and sort them largest first."""
     merged: dict[str, MemoryShare] = {}
     for share in shares:
         same = merged.get(share.what, replace(share, count=0, size=0, error=0, children=0))

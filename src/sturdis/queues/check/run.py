@@ -40,7 +40,7 @@ class Report(Struct, frozen=True):
     """The result of a check."""
 
     problems: tuple[Problem, ...]
-    """The worst first."""
+    """Sorted by severity, worst first."""
     shares: tuple[MemoryShare, ...]
     """The memory breakdown, largest first; empty if memory was not measured."""
     queues: tuple[Queue, ...]
@@ -49,13 +49,13 @@ class Report(Struct, frozen=True):
     coverage: Coverage
     """How complete the search for queues was."""
     partial: tuple[Queue, ...] = ()
-    """Queues whose states were not read to their ends."""
+    """Queues whose job lists were only partly read."""
     accepted: tuple[Problem, ...] = ()
-    """The problems that the user has accepted; they are not in `problems`."""
+    """Problems that the user has ignored. These are excluded from `problems`."""
     accepts_gaps: bool = False
-    """Whether the user has accepted that not every key could be accounted for."""
+    """Whether the user has chosen to ignore an incomplete check."""
     examined: tuple[Queue, ...] = ()
-    """Queues of which at least the first page of each state and of the schedulers was judged."""
+    """Queues for which at least the first page of each state and of the schedulers was checked."""
 
     @property
     def gaps(self) -> tuple[str, ...]:
@@ -76,25 +76,25 @@ class Report(Struct, frozen=True):
 
     @property
     def has_problems(self) -> bool:
-        """Whether anything but notes was found."""
+        """Whether any problem is more severe than a note."""
         return any(problem.severity is not Severity.NOTE for problem in self.problems)
 
     @property
     def exit_status(self) -> int:
-        """1 if there are problems, else 3 if something was left out and that is not accepted."""
+        """1 if there are problems, 3 if the check is incomplete (unless ignored), otherwise 0."""
         if self.has_problems:
             return errors.CHECK_FAILED
         return errors.OK if self.is_complete or self.accepts_gaps else errors.UNDETERMINED
 
 
 class Checked(Struct, frozen=True):
-    """A report with access to every individual finding, as a repair needs."""
+    """A check report together with the individual findings needed for a repair."""
 
     report: Report
     masters: Masters
     index: Index
     known: tuple[Queue, ...]
-    """All queues, also those that were not checked."""
+    """All queues, including unchecked ones."""
 
     def findings(self, problem: Problem) -> Iterator[Finding]:
         """Yield the individual findings of a problem."""
@@ -106,7 +106,7 @@ class Checked(Struct, frozen=True):
 
 
 def can_measure(link: Link) -> bool:
-    """Return whether the user may run MEMORY USAGE, which some managed services withhold."""
+    """Return whether MEMORY USAGE is available. Some managed services disable it."""
     return not isinstance(link.call("MEMORY", "USAGE", "bull:sturdis:meta"), ErrorReply)
 
 

@@ -1,4 +1,4 @@
-"""Walks the states of a queue, and says which states hold given ids.
+"""Scan a queue's states and look up which states contain given job IDs.
 
 A suspect is a job id or key that looked wrong during the walk, and is inspected again later.
 """
@@ -31,7 +31,7 @@ A larger sample could not prove that a job is absent either.
 
 @dataclass
 class CheckedQueue:
-    """A queue during a check."""
+    """Per-queue state tracked during a check."""
 
     link: Link
     index: Index
@@ -44,17 +44,17 @@ class CheckedQueue:
     is_walked: bool = False
     """Whether its lists were indexed completely."""
     is_covered: bool = True
-    """Whether every state was read to its end, and every suspect could be judged."""
+    """Whether every state was fully read and every suspect could be evaluated."""
     has_groups: bool = False
     is_displaced: bool = False
     is_shared: bool = False
     """Whether hashes under its name may belong to another queue that uses `keyPrefix`."""
     counter_before_events: int | None = None
-    """The id counter at the oldest event that was read; None: the events are not read yet."""
+    """The ID counter as of the oldest event read, or None if events have not been read yet."""
     samples_long_lists: bool = False
     """Whether a list that does not fit into one page is read in pages of `SAMPLE_PAGE_SIZE`."""
     is_skipped: bool = False
-    """Whether it has jobs or schedulers that were not read, or suspects that were not judged."""
+    """Whether any of the queue's jobs, schedulers or suspects were skipped."""
 
     @property
     def queue(self) -> Queue:
@@ -63,7 +63,7 @@ class CheckedQueue:
 
     @property
     def unread_list(self) -> tuple[str, ...]:
-        """The state assumed for unindexed jobs: the longest list; empty if all lists were read."""
+        """The state to assume for unindexed jobs: the longest list, or none if all were read."""
         counts = self.snapshot.counts
         longest = max(LISTS, key=lambda state: counts.get(state, 0))
         return () if self.is_walked or not counts.get(longest) else (longest,)
@@ -170,7 +170,7 @@ class CheckedQueue:
 
 
 def scored_states(ids: Sequence[bytes], replies: Sequence[Reply]) -> dict[bytes, list[str]]:
-    """Return the sorted sets that have each id."""
+    """Map each job ID to the sorted sets that contain it."""
     states: dict[bytes, list[str]] = defaultdict(list)
     for state, scores in zip(SCORED, replies, strict=True):
         if isinstance(scores, tuple) and any(scores):

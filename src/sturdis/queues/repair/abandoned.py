@@ -1,4 +1,4 @@
-"""Deletes a queue that the user has named as abandoned, after a whole export of it."""
+"""Export and then delete a queue that the user has confirmed is abandoned."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,7 +26,9 @@ def export_path(repair_export: Path | None, number: int) -> Path | None:
 
 
 def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
-    """Delete the keys that are provably the queue's; stop and return False if it is used again.
+    """Delete the keys known to belong to a queue.
+
+    Stop and return False if the queue becomes active again.
 
     Raises:
         OutputError: The export cannot be written; nothing was deleted.
@@ -50,7 +52,7 @@ def delete(checked: Checked, queue: Queue, export: Path | None) -> bool:
 
 
 def _activity(link: Link, queue: Queue) -> bytes:
-    """Return the counter and the id of the last event, as fix.lua joins them."""
+    """Return the ID counter and last event ID, joined in the format that fix.lua expects."""
     (counter,) = ask(link, [("GET", queue.key("id"))])
     last = events.last_id(link, queue).encode()
     return b"%s|%s" % (counter if isinstance(counter, bytes) else b"", last)

@@ -1,4 +1,4 @@
-"""Reads what each fix is about to change, which the export needs to undo it.
+"""Read the data that each fix will change, so that it can be exported and undone.
 
 A case is the input of one fix, built from one finding of `queues check`.
 """
@@ -24,7 +24,7 @@ _REMNANT_FIELDS = frozenset(map(to_text, invariants.REMNANT_FIELDS))
 
 
 class Case(Struct):
-    """The input of one fix, and what its undo puts back."""
+    """The input for one fix, and the data needed to undo it."""
 
     name: bytes
     stamp: bytes
@@ -68,7 +68,7 @@ def _field_names(case: Case) -> Sequence[str]:
 
 
 def _is_part(key: SavedKey) -> bool:
-    """Return whether a key named like a job's log or flow key also has such content."""
+    """Return whether a key's content is consistent with a job's log or flow key."""
     members = key.values if key.type == "set" else key.values[::2]
     return key.type == "list" or all(layout.may_be_job_key(to_bytes(member)) for member in members)
 
@@ -169,7 +169,7 @@ def deduplication_keys(found: Sequence[Finding]) -> list[Case]:
 
 
 def dead_schedulers(link: Link, queue: Queue, found: Sequence[Finding]) -> list[Case]:
-    """Return schedulers with their hashes, and the ids that their next jobs could have."""
+    """Return cases for dead schedulers, with their hashes and possible next job IDs."""
     cases = [
         Case(finding.name, finding.stamp, [*layout.next_job_ids(finding.name, int(finding.stamp))])
         for finding in found

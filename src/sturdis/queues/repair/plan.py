@@ -12,7 +12,7 @@ Action = Literal[
     "collect", "delete", "drop", "fail", "forget", "move", "raise", "release", "relist", "requeue",
     "restart", "single", "unlist", "unschedule",
 ]  # fmt: skip
-"""A function of fix.lua."""
+"""The name of a function in fix.lua."""
 
 
 class Choices(Struct, frozen=True):
@@ -29,7 +29,7 @@ class Choices(Struct, frozen=True):
 
 
 class Step(NamedTuple):
-    """The fix of one problem."""
+    """A problem and the action that fixes it."""
 
     problem: Problem
     action: Action
@@ -41,7 +41,7 @@ class Step(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """What a repair does, in order, and the problems that it leaves."""
+    """The ordered steps of a repair, and the problems it leaves unfixed."""
 
     steps: tuple[Step, ...]
     left: tuple[Problem, ...]

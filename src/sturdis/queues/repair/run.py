@@ -1,4 +1,4 @@
-"""`queues repair`: applies a plan in small steps, each saved in the export before it is made.
+"""`queues repair`: apply a plan in small batches, exporting each change first.
 
 A step fixes one problem of one queue. A case is one instance of that problem, such as one job.
 """
@@ -34,7 +34,8 @@ SAVED_AT_ONCE = 100
 """Fixes that are exported per fsync."""
 
 AT_ONCE = 12
-"""Fixes, or children of a parent, per script call. It blocks other clients for about 2 ms."""
+"""Number of fixes (or child jobs) per script call. Each call blocks other clients for about 2 ms.
+"""
 
 COMPARISONS = 100_000
 """Maximum list entries searched per script call, unless a single fix needs more."""
@@ -50,7 +51,7 @@ REPEATED = ("collect", "fail", "release", "unlist")
 
 
 class Outcome(Struct):
-    """What a step has done so far."""
+    """The progress of one repair step."""
 
     step: Step
     fixed: int = 0
@@ -73,7 +74,7 @@ def repair(
     release: int | None = None,
     done: Callable[[int], None] = lambda _fixed: None,
 ) -> list[Outcome]:
-    """Carry out a plan.
+    """Apply a repair plan.
 
     Args:
         checked: The complete check on which the plan is based.
@@ -119,9 +120,9 @@ def cases_per_script(link: Link, queue: Queue) -> int:
 class _Ledger:
     """Records in the export which saved fixes were not applied, so that an undo skips them.
 
-    The record is by id, and would also hide an applied fix with the same id. So for actions that
-    repeat ids, it is written at the end. After an error it is not written, and the undo goes by the
-    server's data.
+    Skipped fixes are recorded by ID, which would also mask an applied fix with the same ID. For
+    actions that can repeat an ID, the record is therefore written at the end. If an error occurs,
+    it is not written and the undo relies on the server's data.
     """
 
     def __init__(self, export: Export) -> None:

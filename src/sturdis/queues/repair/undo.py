@@ -1,4 +1,4 @@
-"""Undoes the fixes in an export of `queues repair`, for `queues restore`."""
+"""Undo the fixes recorded in a `queues repair` export. Used by `queues restore`."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, groupby, islice
@@ -22,7 +22,7 @@ def undo(
     targets: Mapping[Queue, Destination],
     failed: list[str] | None = None,
 ) -> int:
-    """Undo fixes in the given order, and return how many; one that is not in effect is skipped.
+    """Undo fixes in order, skipping any that are not in effect, and return the count.
 
     Args:
         fixes: The fixes.

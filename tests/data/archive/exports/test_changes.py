@@ -1,4 +1,4 @@
-"""Exports that read only changes: they hold what a full export holds, for fewer commands."""
+"""Incremental exports match full exports while using fewer commands."""
 
 import json
 import random
@@ -19,7 +19,7 @@ node = pytest.mark.tier("node")
 
 
 class Exports(Site):
-    """Exports of which each builds on the one before."""
+    """A test environment in which each export builds on the previous export."""
 
     def __init__(self, server, folder, baseline):
         super().__init__(server, folder / "store")
@@ -34,7 +34,7 @@ class Exports(Site):
         return self.last
 
     def commands(self):
-        """Return how many the server has counted for one export."""
+        """Run an export and return the number of commands that the server processed."""
         before = int(self.server.info("stats")["total_commands_processed"])
         self.export()
         return int(self.server.info("stats")["total_commands_processed"]) - before - 1
@@ -48,7 +48,7 @@ class Exports(Site):
 
 
 def content(store, record):
-    """Return the lines of an export by what they describe, without what differs by chance."""
+    """Return an export's lines keyed by identity, without nondeterministic fields."""
     found = {}
     for line in map(json.loads, b"".join(storage.read(store, record)).splitlines()[1:-1]):
         del line["file"]

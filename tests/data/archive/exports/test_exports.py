@@ -1,4 +1,4 @@
-"""`archive run --exports` and the commands for its store, on servers that allow no replica."""
+"""`archive run --exports` and related commands, on servers that forbid replication."""
 
 import itertools
 import json

@@ -1,4 +1,4 @@
-"""The journal of events: what was added after an export returns, and what ran does not."""
+"""The change log restores jobs added after an export, but not jobs that finished."""
 
 import json
 import signal

@@ -1,4 +1,4 @@
-"""Accidents between the exports of Sturdis 0.2.0, which recorded none of them."""
+"""Detection of data loss in exports from Sturdis 0.2.0, which recorded no losses."""
 
 import json
 import shutil
@@ -26,7 +26,7 @@ def site(tmp_path):
 
 
 def restore_as_old(site, *options):
-    """Restore from a stand-in for a store of 0.2.0: this one, without what that did not write."""
+    """Restore from a copy of the backup, stripped of everything 0.2.0 did not write."""
     old = shutil.copytree(site.address, site.folder / "old", dirs_exist_ok=True)
     for path in Path(old).glob("exports/*.gone.*"):
         path.unlink()

@@ -1,4 +1,4 @@
-"""What the journal reads after events: amid an accident, from afar, and after an eviction."""
+"""How the change log rereads jobs: concurrent flushes, round trips and evictions."""
 
 import threading
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""A restored queue has no events. A flush of it is recognized even if its counter is back."""
+"""A flush of a restored queue is detected, even though the queue has no events."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Which exports are pruned, when one is overdue, and what becomes of a job that is gone."""
+"""Export pruning, overdue exports, and the classification of missing jobs."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""What the journal makes of events, and of a job that is gone."""
+"""How the change log folds events and classifies missing jobs."""
 
 import pytest
 from hypothesis import given

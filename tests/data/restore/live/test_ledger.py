@@ -1,4 +1,4 @@
-"""The judge of the live trials finds each fault, and excuses only what the manual does."""
+"""The live trial checker finds every fault and allows only documented exceptions."""
 
 import pytest
 

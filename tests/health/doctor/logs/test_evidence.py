@@ -1,4 +1,4 @@
-"""Whether an error is over, which cause it has, and which advice its client gets."""
+"""Tests for whether a logged error is resolved, its cause, and client-specific advice."""
 
 from datetime import UTC, datetime
 

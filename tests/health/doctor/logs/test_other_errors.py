@@ -1,4 +1,4 @@
-"""Errors that the table lacks: those of the application, and those that BullMQ throws."""
+"""Tests for application and BullMQ errors that are not in the message table."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What real clients and servers log: the right cause comes first, and its cure lets jobs run."""
+"""Tests for diagnosing logs of real clients and servers, and for the suggested fixes."""
 
 import gzip
 import io

@@ -21,7 +21,7 @@ from tests.health.watch.weeks.world import GRADUAL, OF_ONE_NAME, Incident, gener
 WEEKS = 4
 
 MANY_JOBS = 20
-"""An incident that harms this many jobs must be told. A quiet producer belongs into the digest."""
+"""Incidents affecting this many jobs must alert. An idle producer goes in the digest."""
 
 TOTAL = ("all fail", "workers gone")
 

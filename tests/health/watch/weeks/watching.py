@@ -1,4 +1,4 @@
-"""Hands the events of a world to the real tally, rules, tracking and digest, once a minute."""
+"""Feed simulated events to the real statistics, rules, tracking and digest each minute."""
 
 from bisect import bisect_right
 from collections import deque

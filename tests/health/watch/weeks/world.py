@@ -1,4 +1,4 @@
-"""What becomes of the jobs of a queue under deployments and incidents: a stand-in for BullMQ."""
+"""Simulate a BullMQ queue during deployments and incidents."""
 
 import heapq
 from bisect import bisect_right

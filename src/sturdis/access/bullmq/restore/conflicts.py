@@ -29,12 +29,12 @@ class Conflict(Struct, frozen=True):
 
     @classmethod
     def of(cls, job: JobLine) -> "Conflict":
-        """Return the conflict of a job."""
+        """Create a conflict record for a saved job."""
         return cls(queue_of(job), job.id, f"{job.id}-{job.fields['timestamp']}", job.state)
 
     @property
     def key(self) -> JobKey:
-        """Its key under the saved id."""
+        """The job's key under its original ID."""
         return self.queue.db, self.queue.key(self.id)
 
 
@@ -80,7 +80,7 @@ def flow_members(conflicts: Iterable[Conflict], jobs: Iterable[JobLine]) -> set[
 
 
 class Renames(Struct, frozen=True):
-    """Gives jobs their new ids, in every line that refers to them."""
+    """Replaces conflicting job IDs in every line that refers to them."""
 
     conflicts: Mapping[JobKey, Conflict] = field(default_factory=dict)
 

@@ -1,4 +1,4 @@
-"""The queue on the server that saved jobs go to, and the scripts that write to it."""
+"""The destination queue of a restore, and the scripts that write to it."""
 
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -30,7 +30,7 @@ from sturdis.model.replies import Command, ErrorReply, Reply, count, text, texts
 from sturdis.model.slots import tag_of
 
 BATCH = 60
-"""Jobs that one run of a script restores: other clients wait about 3 ms."""
+"""Number of jobs restored per script call. This blocks other clients for about 3 ms."""
 
 BATCH_BYTES = 1 << 20
 
@@ -41,7 +41,7 @@ BATCH_SECONDS = 0.003
 MAX_PIPELINE_DEPTH = 16
 
 REPLY_SECONDS = 120.0
-"""Longest wait for a script: a single job may have 1 GiB."""
+"""The timeout is generous because a single job can be as large as 1 GiB."""
 
 Action = Literal["head", "tail", "search", "stage", "note"]
 """How jobs.lua puts jobs into the wait list.
@@ -66,7 +66,7 @@ _COARSE = {
 
 
 class SavedJob(Struct, frozen=True):
-    """A saved job, as the scripts take it."""
+    """A saved job in the format that the restore scripts expect."""
 
     queue: Queue
     state: str
@@ -98,7 +98,7 @@ class SavedJob(Struct, frozen=True):
 
     @property
     def priority(self) -> int:
-        """Its priority; 0 if it has none."""
+        """The job's priority, or 0 if it has none."""
         value = self.fields.get(b"priority", b"0")
         return int(value) if value.isdigit() else 0
 
@@ -159,7 +159,7 @@ def size_of(job: JobLine) -> int:
 def batches(
     entries: Iterable[Entry], most: int, most_bytes: int = BATCH_BYTES
 ) -> Iterator[list[Entry]]:
-    """Yield the entries in batches of at most `most` jobs, and of about `most_bytes`."""
+    """Yield entries in batches limited to `most` jobs and roughly `most_bytes` bytes."""
     batch: list[Entry] = []
     size = 0
     for entry in entries:
@@ -180,9 +180,9 @@ class Destination(Struct, frozen=True):
     queue: Queue
     release: int
     again: bool
-    """Whether to restore even jobs that the server remembers as restored before."""
+    """Whether to restore jobs that are already marked as restored."""
     new_ids: bool = False
-    """Whether to restore also jobs whose deduplication ids other jobs have."""
+    """Whether to restore jobs whose deduplication IDs are already in use."""
     is_plan: bool = False
     """Whether the methods for schedulers and keys, and `mend`, make a dry run."""
 
@@ -196,11 +196,11 @@ class Destination(Struct, frozen=True):
 
     @property
     def pipeline_depth(self) -> int:
-        """How many batches to send at once. The server works no longer than a round trip takes."""
+        """Number of batches to pipeline, limited to about one round trip of server time."""
         return max(1, int(min(MAX_PIPELINE_DEPTH, self.link.round_trip_seconds / BATCH_SECONDS)))
 
     def run(self, name: scripts.Name, *arguments: str | bytes | int) -> Reply:
-        """Return the reply to a script."""
+        """Run a script on the queue and return its reply."""
         with keyspace.selected(self.link, self.queue.db), self.link.patient(REPLY_SECONDS):
             reply = scripts.run(self.link, name, self.queue, self.release, *arguments)
         return self._require_success(reply)
@@ -270,7 +270,7 @@ class Destination(Struct, frozen=True):
                 yield batch, texts(self._require_success(reply))[1:]
 
     def _send_pipeline(self, action: str, pending: Sequence[Sequence[Entry]]) -> Sequence[Reply]:
-        """Send batches at once. Jobs that will run cannot overtake a batch that was refused."""
+        """Pipeline the batches, preventing runnable jobs from overtaking a rejected batch."""
         queue = self.queue
         # `scripts.run` explains these keys.
         keys = (queue.key("meta"), queue.key("sturdis:spare")) if tag_of(queue.base) else ()
@@ -331,7 +331,7 @@ class Destination(Struct, frozen=True):
         return count(self.run("restore_queue", self._action("schedulers"), *arguments))
 
     def superseded_jobs(self, lines: Sequence[SchedulerLine]) -> Iterator[bytes]:
-        """Yield the ids of saved next jobs whose schedulers have another next job by now."""
+        """Yield the IDs of saved jobs that their scheduler has since replaced."""
         asked = [("ZSCORE", self.queue.key("repeat"), to_bytes(line.id)) for line in lines]
         with keyspace.selected(self.link, self.queue.db):
             for line, score in zip(lines, self.link.call_all(asked), strict=True):

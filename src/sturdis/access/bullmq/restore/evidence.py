@@ -17,11 +17,11 @@ _STATES = {
     "failed": ("failed",),
     "completed": ("completed",),
 }
-"""The events after which a job can be removed, with the states that it is in then."""
+"""Maps each event after which a job can be removed to the job's possible states."""
 
 
 class Witness:
-    """Evidence about a queue's missing jobs. It reads the event stream once."""
+    """Determines whether missing jobs were deleted, reading the event stream only once."""
 
     def __init__(self, to: Destination) -> None:
         self._to = to
@@ -42,6 +42,6 @@ class Witness:
             progress, score = ask(link, [marked, ("ZSCORE", state, name)])
         if progress == b"removed" or score is not None:  # a worker would have removed the id
             return True
-        # Streams are trimmed at their beginning, so a job that has any event has its last one.
+        # Trimming drops the oldest events, so if any event for a job remains, its latest does too.
         last = self._last_events.get(job.id)
         return None if last is None else job.state in _STATES.get(last, ())

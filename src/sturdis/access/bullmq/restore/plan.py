@@ -3,8 +3,8 @@
 The invariant: a restore never overwrites a job on the server. If a job has to be left out for that
 reason, the rest of its flow is left out too.
 
-The survey has a verdict on each saved job (survey.py). A conflict is a saved job whose id now
-belongs to another job on the server.
+Each saved job has a verdict in the `Survey`. A conflict is a saved job whose ID belongs to another
+job on the server.
 """
 
 import json
@@ -47,7 +47,7 @@ logger = Logger(__name__)
 _L = TypeVar("_L", bound=QueuePart)
 
 LOST = (WHOLE, "missing")
-"""The `reason` values of files whose jobs were lost in an accident.
+"""The `reason` values of files used to recover from data loss.
 
 Other files undo a command, and no command removes a child from a waiting parent.
 """
@@ -70,20 +70,20 @@ class Plan(Struct):
     jobs: Counter[tuple[Queue, str]] = field(default_factory=Counter)
     """The number of jobs to restore, by queue and state."""
     present: int = 0
-    """Jobs that the server has."""
+    """Number of jobs that already exist on the server."""
     before: int = 0
     """Jobs that were restored before or never removed, and that may have run since."""
     conflicts: list[Conflict] = field(default_factory=list)
-    """Jobs whose ids other jobs have. Each is either renamed or left out."""
+    """Jobs whose IDs are already in use. Each is either renamed or skipped."""
     left_out: set[JobKey] = field(default_factory=set)
     """The conflicts that are not renamed, the duplicates, and the other jobs of their flows."""
     again: bool = False
     renamed: list[Conflict] = field(default_factory=list)
     """The restored jobs that get a new id."""
     duplicates: list[Conflict] = field(default_factory=list)
-    """Jobs whose deduplication ids other jobs have."""
+    """Jobs whose deduplication IDs are already in use."""
     in_flows: int = 0
-    """Jobs that are left out only because another job of their flow is."""
+    """Number of jobs skipped only because another job in their flow is skipped."""
     uncertain: list[Conflict] = field(default_factory=list)
     """Jobs that are gone for an unknown reason, although the file says they were not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
@@ -104,7 +104,7 @@ class Plan(Struct):
 
     @property
     def refused(self) -> list[Conflict]:
-        """The conflicts that are left out."""
+        """The conflicting jobs that will not be restored."""
         renamed = set(self.renamed)
         return [conflict for conflict in self.conflicts if conflict not in renamed]
 
@@ -138,7 +138,7 @@ def plan(link: Link, path: Path, saved: Saved, options: Options) -> Plan:
 
 
 def decide(survey: Survey, options: Options) -> Plan:
-    """Settle the conflicts in a survey, and return the plan for its jobs."""
+    """Resolve ID conflicts and return the restore plan for the jobs."""
     planned = Plan(survey.saved, again=options.again)
     for destination, schedulers in lines_of(survey, SchedulerLine):
         # The application has registered these schedulers again: both next jobs would run.
@@ -246,7 +246,7 @@ def _parent_base(job: JobLine) -> str:
 
 
 def lines_of(survey: Survey, kind: type[_L]) -> Iterator[tuple[Destination, list[_L]]]:
-    """Yield the file's lines of a kind other than jobs, in batches for one queue."""
+    """Yield the non-job lines of the given type, batched by queue."""
     lines = (line for line in survey.other_lines() if isinstance(line, kind))
     for queue, group in groupby(lines, key=queue_of):
         while batch := [*islice(group, BATCH)]:

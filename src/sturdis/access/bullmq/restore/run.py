@@ -1,4 +1,4 @@
-"""Puts the jobs, schedulers and settings of a file back; docs/export.md#restoring."""
+"""Restores jobs, schedulers and settings from a file. See docs/export.md#restoring."""
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
@@ -32,7 +32,7 @@ class Restored(Struct):
     before: int = 0
     """Jobs left out because they may have run: restored before, or never removed."""
     conflicts: list[Conflict] = field(default_factory=list)
-    """The jobs of `in_use` whose ids other jobs have taken."""
+    """Jobs counted in `in_use` because another job has the same ID."""
     in_flows: int = 0
     """How many of `in_use` are in a flow with a conflicting job."""
     renamed: list[Conflict] = field(default_factory=list)
@@ -45,7 +45,7 @@ class Restored(Struct):
     undone: int = 0
     """Fixes of `queues repair` that were undone."""
     duplicates: list[Conflict] = field(default_factory=list)
-    """The jobs of `in_use` whose deduplication ids other jobs have taken."""
+    """Jobs counted in `in_use` because another job has the same deduplication ID."""
     uncertain: list[Conflict] = field(default_factory=list)
     """Jobs that are gone for an unknown reason, although the file says they were not removed."""
     parents_gone_on: list[str] = field(default_factory=list)
@@ -54,7 +54,7 @@ class Restored(Struct):
     """Messages about the fixes that could not be undone."""
     failed_children: list[plan.FailedChild] = field(default_factory=list)
     by_state: Counter[str] = field(default_factory=Counter)
-    """The jobs of `back`, by their state."""
+    """Number of restored jobs in each state."""
     paused: list[Queue] = field(default_factory=list)
     """Queues that were paused again."""
 
@@ -83,8 +83,8 @@ def restore(
 ) -> Restored:
     """Restore a file without overwriting anything that the server has.
 
-    A waiting job is again behind the one that was ahead of it; if that is done by now, it is next.
-    The server remembers which jobs are back that have not run, so that each is put back once.
+    Each waiting job is placed behind its original predecessor, or at the front if that job is gone.
+    Unfinished jobs are marked as restored on the server, so they are restored only once.
 
     Args:
         path: The file.
@@ -128,8 +128,9 @@ class _Run:
     def write_all(self) -> None:
         """Write finished jobs, schedulers, parents, the other jobs, and deduplication keys.
 
-        So a parent finds the results of its children, and is there when a child finishes; a
-        scheduler is there when its job runs; and jobs arrive in the order that workers take.
+        This order ensures that a parent sees its children's results and exists when a child
+        finishes, that a scheduler exists when its job runs, and that jobs arrive in the order
+        workers consume them.
         """
         survey, result = self._survey, self.result
         self._unlist()

@@ -1,4 +1,4 @@
-"""Finds what keeps parents and schedulers from running after only some keys were deleted.
+"""Finds parent jobs and schedulers that are stuck after a partial deletion.
 
 Workers go on with the keys that remain, so the saved state alone is not enough to restore them.
 """
@@ -29,7 +29,7 @@ KINDS = (CHILDLESS, SPENT)
 
 
 def knows_children(parent: JobLine) -> bool:
-    """Return whether a saved job was a waiting parent, or has just been released from that."""
+    """Return whether a saved job was waiting for children or had just stopped waiting."""
     if parent.state == "waiting-children":
         return bool(parent.dependencies or parent.processed)
     return parent.state == "waiting" and bool(parent.processed)

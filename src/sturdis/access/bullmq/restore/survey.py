@@ -1,4 +1,4 @@
-"""Compares each job of a file with the server, and changes nothing.
+"""Compares the jobs in an export file with the server, without modifying it.
 
 The verdicts are kept in a table on disk, from which the plan is counted and the restore is written.
 """
@@ -63,7 +63,7 @@ CREATE TABLE jobs (
 );
 CREATE INDEX ids ON jobs (queue, id);
 """
-"""The columns that need explaining.
+"""Schema of the jobs table. The less obvious columns are:
 
 - `is_doubted`: the file or the server says that the job may never have been removed.
 - `details`: the rest of the `unscored` verdict from jobs.lua, or one of `stuck.KINDS`.
@@ -83,7 +83,7 @@ hash. With `active` first and last, a job that is in any list is seen.
 def surveyed(
     path: Path, saved: Saved, targets: Mapping[Queue, Destination], schema: str = ""
 ) -> Iterator["Survey"]:
-    """Yield the verdicts on the jobs of a file; `schema` has further tables for its database.
+    """Compare a file's jobs with the server. `schema` defines any extra database tables.
 
     Raises:
         TargetError: `target.not_allowed`: the server refused it.
@@ -105,7 +105,7 @@ def verdicts(path: Path, targets: Mapping[Queue, Destination]) -> Iterator[tuple
 
 
 class Survey:
-    """The jobs of a file with their verdicts. Conditions and columns are SQL about the table."""
+    """A SQLite table of saved jobs and their verdicts, queried with SQL fragments."""
 
     def __init__(
         self,
@@ -127,7 +127,7 @@ class Survey:
         self.renames = Renames()
         """The new ids by which `entry` refers to parents, children and the job ahead."""
         self._results: dict[int, list[str]] = {}
-        """By a parent's offset, its children that completed and are gone, each with its result."""
+        """Results of completed and removed children, keyed by the parent's file offset."""
 
     def rows(self, columns: str, condition: str, *values: object) -> Iterator[Any]:
         """Yield the columns of the jobs that meet a condition."""
@@ -144,7 +144,7 @@ class Survey:
         self.database.executemany(f"UPDATE jobs SET {changes} WHERE {condition}", rows)  # noqa: S608
 
     def job(self, offset: int) -> JobLine:
-        """Return a job as the file has it."""
+        """Read the unmodified job at a file offset."""
         return restore_file.job_at(self._file, offset, self.path)
 
     def other_lines(self) -> Iterator[QueuePart]:
@@ -155,12 +155,12 @@ class Survey:
         )
 
     def entry(self, offset: int) -> Entry:
-        """Return a job as it is to be written."""
+        """Read the job at a file offset and prepare it for restoring."""
         (row,) = self.rows(_ENTRY_COLUMNS, "offset = ?", offset)
         return self._build_entry(row)
 
     def read_entries(self, condition: str, *values: object) -> Iterator[tuple[int, Entry]]:
-        """Yield the jobs that meet a condition as they are to be written, with their offsets."""
+        """Yield the offset and restore entry of each job that matches a condition."""
         for row in self.rows(_ENTRY_COLUMNS, condition, *values):
             yield row[0], self._build_entry(row)
 
@@ -314,7 +314,7 @@ class Survey:
         self.update("verdict = 'present'", f"queue = {number} AND verdict = 'staged' AND list > ''")
 
     def _resolve_doubts(self, number: int, destination: Destination) -> None:
-        """Decide about the jobs that are gone, although they were not recorded as removed."""
+        """Classify jobs that are missing but were not recorded as removed."""
         gone = "queue = ? AND is_doubted AND verdict IN ('back', 'unmarked')"
         doubted = [*self.rows("offset, verdict, list", gone, number)]
         if not doubted or destination.again:

@@ -16,13 +16,13 @@ class Options(Struct, frozen=True):
     """The user's choices for a plan or a restore."""
 
     again: bool = False
-    """Restore also the jobs that may have run since they were saved."""
+    """Also restore jobs that may have run since they were saved."""
     release: int = 0
     """The BullMQ major version; 0 takes it from the live queue or the file."""
     new_ids: bool = False
-    """Restore also the jobs whose custom ids or deduplication ids other jobs have."""
+    """Also restore jobs whose custom or deduplication IDs are already in use."""
     source_db: int | None = None
-    """Restore the queues of this database alone."""
+    """Restore only the queues from this database."""
 
 
 def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict[Queue, Queue]:
@@ -56,7 +56,7 @@ def destinations(link: Link, saved: Saved, source_db: int | None = None) -> dict
 
 
 def targets(masters: Masters, saved: Saved, options: Options) -> dict[Queue, Destination]:
-    """Return the destinations, once each is known to be usable.
+    """Validate and return the destination for each saved queue.
 
     Raises:
         UsageError: `usage`: a queue is of an unknown release; as for `destinations`.

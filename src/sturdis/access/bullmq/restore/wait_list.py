@@ -48,15 +48,15 @@ _RUNS_LAST_FIRST = "ORDER BY run DESC, step DESC"
 _LAST_FIRST = "ORDER BY position IS NULL, position, run DESC, step DESC"
 
 COMPARISONS = 100_000
-"""The most list entries that one script call may search, about 3 ms. Beyond it, merge."""
+"""Maximum list entries searched per script call (about 3 ms). Larger restores use a merge."""
 
 MERGES = 3
-"""Attempts at a merge, before each job is inserted by a search."""
+"""Number of merge attempts before falling back to inserting jobs individually."""
 
 STAGED_AT_ONCE, ENTRIES_AT_ONCE = 120, 1_500
 
 COMPARED_AT_ONCE = 400
-"""Entries at the list's tail that one merge step checks for having been taken by workers."""
+"""Number of tail entries checked per merge step to see whether workers consumed them."""
 
 Tell = Callable[[Sequence[Entry], Sequence[str]], None]
 """A progress callback that receives each batch with its verdicts."""
@@ -72,7 +72,7 @@ def record(database: sqlite3.Connection, queue: int, jobs: Iterable[tuple[int, E
 
 
 def record_unchanged(database: sqlite3.Connection, condition: str) -> int:
-    """Like `record`, for jobs of a survey that keep their saved ids and places. Reads no file."""
+    """Like `record`, but copy jobs with unchanged IDs and positions without reading the file."""
     jobs = f"SELECT queue, id, place, mark, offset FROM jobs WHERE {condition}"  # noqa: S608
     return database.execute(f"INSERT OR IGNORE INTO saved {jobs}").rowcount
 
@@ -163,7 +163,7 @@ class WaitList:
 
 
 class _Merge:
-    """One attempt to replace the wait list by a copy that has the staged jobs too: merge.lua."""
+    """One attempt to swap the wait list for a copy with the staged jobs. See merge.lua."""
 
     def __init__(self, database: sqlite3.Connection, to: Destination) -> None:
         self._database, self._to, self._token = database, to, secrets.token_hex(6)

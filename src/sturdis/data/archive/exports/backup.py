@@ -1,4 +1,4 @@
-"""A store of exports as a `Backup`."""
+"""The `Backup` implementation for export mode."""
 
 # ruff: noqa: ARG002  the protocol has arguments that only the stream needs
 
@@ -46,7 +46,7 @@ SHOWN_LAGS = 3
 
 @dataclass(frozen=True)
 class ExportsBackup:
-    """See `Backup`."""
+    """A backup made of periodic exports, implementing the `Backup` protocol."""
 
     store: Store
     kind: ClassVar[Kind] = "exports"
@@ -134,11 +134,11 @@ class ExportsBackup:
         return map(_point, inventory.list_exports(self.store, verify=True))
 
     def deletions(self, since_ms: int, seconds: float) -> Deletions:
-        """See `Backup.deletions`. Exports do not see commands."""
+        """Return no deletions, since export mode does not record Redis commands."""
         return Deletions()
 
     def prove(self, target: TargetRequest, program: str | None) -> Proven:
-        """Restore the newest export into a scratch server, and compare it with its own counts."""
+        """Restore the newest export into a temporary server and verify its recorded counts."""
         from sturdis.data.archive.exports.prove import prove
 
         server = at_address(target, reads_only=True)
@@ -236,7 +236,10 @@ def content(record: Record) -> str:
 
 
 def limits(record: Record, measured: Sequence[str] = ()) -> Iterator[tuple[str, str]]:
-    """Yield labels and values on what the backup covers, and what it can lose unless `measured`."""
+    """Yield (label, value) pairs describing what the backup covers and may lose.
+
+    If given, `measured` replaces the estimate of the jobs at risk.
+    """
     every, window = (units.lasting(ms / 1000) for ms in (record.every_ms, record.window_ms + 499))
     yield "Contents", "jobs, schedulers and queue settings, but no other keys"
     if record.is_journaled:

@@ -1,7 +1,7 @@
-"""Writes a complete export from the previous one and from what has changed on the server since.
+"""Write a complete export incrementally, reusing unchanged jobs from the previous one.
 
-The server says which jobs there are and in which states, as for any export. Only the content of a
-job is taken from the previous file, and only if the job has neither an event nor a new place:
+As in any export, job IDs and states are read from the server. Only a job's content is copied from
+the previous file, and only if the job has no new events and has not moved. See
 docs/decisions/archive.md#exports-that-read-only-changes.
 """
 
@@ -44,7 +44,7 @@ from sturdis.queues.export_index import Index, Ranked
 from sturdis.queues.export_jobs import LISTS, JobExporter, Tally
 
 KEYS_A_STEP = 5_000
-"""Keys that one SCAN examines. Other clients wait about as long as for a batch of jobs."""
+"""Keys per SCAN call, sized to block other clients about as long as a batch of jobs does."""
 
 
 class Sighting(Struct, frozen=True):
@@ -69,14 +69,15 @@ class Baseline:
         """The export file, open but unlinked; None if the next export must be a full one."""
         self.queues: Mapping[Queue, Sighting] = {}
         self.published: Mapping[Queue, Collection[bytes]] = {}
-        """The jobs that Bull has published events of since, for each queue that was followed."""
+        """IDs of jobs with Bull pub/sub events since the last export, per subscribed queue."""
         self.has_evictions = False
-        """Whether the server has evicted keys since, which changes no queue's events or counts."""
+        """Whether keys were evicted since the last export, which events and counts do not reveal.
+        """
         self._run_ids: Sequence[str] = ()
         self._full_ms, self._full_at = 0, 0.0
 
     def begin(self, time_ms: int, run_ids: Sequence[str]) -> int | None:
-        """Start an export. Return the last full export's start time; None if this one is full."""
+        """Start an export and return when the last full one started, or None if this is full."""
         is_due = 1000 * (time.monotonic() - self._full_at) >= self.full_every_ms
         if self.file is not None and not is_due and run_ids == self._run_ids:
             return self._full_ms
@@ -98,14 +99,14 @@ class Baseline:
 
 
 class Changes(Struct, frozen=True):
-    """The queues now and at the previous export, keyed by their names on the server."""
+    """Current and previous queue states, keyed by queue name on the server."""
 
     now: Mapping[Queue, Sighting]
     before: Mapping[Queue, Sighting]
     idle: Collection[Queue]
     """The queues that have not changed, and are copied without reading their jobs."""
     published: Mapping[Queue, Collection[bytes]] = {}
-    """As in `Baseline`."""
+    """IDs of jobs with Bull pub/sub events since the previous export, per queue."""
 
 
 def write(
@@ -146,7 +147,7 @@ def write(
 
 
 class _ChangeExporter(JobExporter):
-    """Takes the jobs that have not changed from the previous export."""
+    """An exporter that copies unchanged jobs from the previous export."""
 
     _earlier: EarlierExport
     _known: set[Queue]
@@ -163,7 +164,8 @@ class _ChangeExporter(JobExporter):
             self._record_idle(queue)
         if changed := [queue for queue in self.majors if queue not in self._idle]:
             self.scan(changed, KEYS_A_STEP)
-        # All of this comes first, since a parent is read again if a child in any queue has changed.
+        # Compare all queues before writing, since a changed child in any queue invalidates its
+        # parent.
         for queue in known - self._idle:
             self._compare(queue, changes)
         export_run.write_jobs(self)
@@ -188,7 +190,7 @@ class _ChangeExporter(JobExporter):
         return {suffix: offset for suffix, offset in keys.items() if suffix.startswith(b"de:")}
 
     def record_jobs(self, queue: Queue, ids: Sequence[bytes]) -> None:
-        """Record the jobs whose hashes exist. A state's list alone may name a deleted job."""
+        """Record the jobs whose hashes exist, since state lists can contain deleted job IDs."""
         super().record_jobs(queue, ids)
         if queue in self._known:
             self._earlier.see_keys(queue, ids)

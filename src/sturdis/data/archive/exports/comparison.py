@@ -1,4 +1,4 @@
-"""Compares a store of exports with the live server, for `archive status`."""
+"""Compare an export-mode backup with the live server for `archive status`."""
 
 from collections.abc import Sequence
 
@@ -22,10 +22,10 @@ from sturdis.model.bullmq.queues import Queue, unfinished
 
 
 class Comparison(Struct):
-    """What the server shows about a backup."""
+    """The result of comparing a backup with the live server."""
 
     losses: Sequence[Loss]
-    """The recorded and the newer ones, unless they were accepted."""
+    """Unacknowledged losses, both recorded and newly detected."""
     faults: list[Fault] = []
     notes: list[str] = []
     missed: Sequence[MissedEvents] = ()
@@ -82,7 +82,7 @@ def _since(store: Store, newest: Record, server: live.Paired, faults: list[Fault
 
 
 def _with_new_queues(coverage: Coverage, newest: Record, masters: Masters) -> Coverage:
-    """Add the queues with jobs that the store does not know."""
+    """Add lag entries for queues that have unfinished jobs but are not backed up yet."""
     new = []
     for snapshot in discovery.find(masters)[0]:
         queue = snapshot.queue

@@ -1,4 +1,4 @@
-"""Estimates the commands and requests that exports and their journal send."""
+"""Estimate the Redis commands and storage requests used in export mode."""
 
 from sturdis.access.bullmq.waiting import BLOCK_MS
 from sturdis.data.archive.cost import Cost, Estimate, Requests
@@ -28,7 +28,7 @@ OF_READ_QUEUE, OF_LOOKED_QUEUE = 3, 2
 """Commands per read for each busy queue, and per poll for each queue of a busy master."""
 
 PER_EXPORT = Requests(uploads=2, listings=2, reads=5)
-"""Requests to the store for each export, without those for the journal's segments."""
+"""Storage requests per export, excluding change log segments."""
 
 
 def estimate(full: Record) -> Estimate:
@@ -36,7 +36,7 @@ def estimate(full: Record) -> Estimate:
     exports, pace = DAY_MS / max(1, full.next_ms - full.time_ms), _pace(full)
     idle = DAY_MS / 1000 / max(HEARTBEAT_SECONDS, pace.look_seconds)
     busy = DAY_MS / 1000 / max(SEGMENT_SECONDS, pace.read_seconds) if full.is_journaled else idle
-    has_bull = bool(_of_bull(full))  # its journal is listed once more
+    has_bull = bool(_of_bull(full))  # Bull queues need one extra change log listing
 
     def count_requests(segments: float, *, is_cached: bool) -> Requests:
         return Requests(
@@ -69,7 +69,7 @@ def of_a_day(full: Record) -> Cost:
         per_export = min(full.commands, incremental)
         return full_exports * full.commands + (exports - full_exports) * per_export + of_journal
 
-    # Keys and ids are listed some thousands at a time.
+    # Keys and IDs are listed in batches of several thousand.
     return Cost.of(
         total(OF_IDLE_QUEUE, full.jobs / 10_000, journal.idle),
         total(OF_BUSY_QUEUE, full.jobs / 1_000, journal.busy),
@@ -93,6 +93,6 @@ def _of_journal(record: Record) -> Cost:
     of_read = OF_READ * record.masters + OF_READ_QUEUE * len(record.queues)
     of_looks = OF_LOOK * polls + OF_LOOKED_QUEUE * len(record.queues) * day / pace.look_seconds
     busy = of_read * day / pace.read_seconds + of_looks + OF_COUNT * counts
-    # Each poll checks a subscription too, and whether the server has room for its messages.
+    # With Bull, each poll also checks the subscription and the memory available for its messages.
     idle = polls * (3 if _of_bull(record) else 1) + record.masters * DAY_MS / BLOCK_MS
     return Cost(round(idle), round(busy))

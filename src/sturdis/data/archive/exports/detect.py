@@ -1,4 +1,4 @@
-"""Detects whether a store holds exports or a replication archive. Cheap to import."""
+"""Detect whether a backup uses export mode or replication mode. Cheap to import."""
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
@@ -8,7 +8,7 @@ if TYPE_CHECKING:
 
 
 def store_of_exports(address: str, key_files: Sequence[str] = ()) -> "Store | None":
-    """Return the store at an address if `archive run --exports` has written there.
+    """Open the backup at `address`, or return None if it is not an export-mode backup.
 
     Raises:
         UsageError: `usage.store`.

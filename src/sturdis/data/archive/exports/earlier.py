@@ -116,7 +116,7 @@ class EarlierExport:
         return self._dbs[queue], queue.key(suffix)
 
     def has_job(self, queue: Queue, job: bytes) -> bool:
-        """Return whether the export has a job of that id."""
+        """Return whether the export contains a job with the given ID."""
         query = "SELECT 1 FROM jobs WHERE db = ? AND key = ?"
         return self._run(query, self._key(queue, job)).fetchone() is not None
 
@@ -131,12 +131,12 @@ class EarlierExport:
         return self._run(query, (self._numbers[queue],))
 
     def see_all(self, queue: Queue) -> None:
-        """Record that no job of a queue has moved."""
+        """Mark all jobs in a queue as still present and in their previous state."""
         query = "UPDATE jobs SET has_key = 1, is_in_place = 1 WHERE queue = ?"
         self._run(query, (self._numbers[queue],))
 
     def see_keys(self, queue: Queue, ids: Iterable[bytes]) -> None:
-        """Record that the keys of jobs exist."""
+        """Record that the given jobs' keys still exist."""
         rows = [self._key(queue, job) for job in ids]
         self._database.executemany("UPDATE jobs SET has_key = 1 WHERE db = ? AND key = ?", rows)
 
@@ -158,12 +158,12 @@ class EarlierExport:
         self._run("UPDATE jobs SET has_changed = 1 WHERE queue = ?", (self._numbers[queue],))
 
     def unchanged_at(self, queue: Queue, job: bytes) -> int | None:
-        """Return a job's offset in the file; None if it or a child may have changed."""
+        """Return a job's file offset, or None if the job or a child may have changed."""
         row = self._run(_UNCHANGED, self._key(queue, job)).fetchone()
         return int(row[0]) if row else None
 
     def offset(self, queue: Queue, kind: str, name: bytes) -> int | None:
-        """Return the offset of a scheduler's or key's line; None if the export lacks it."""
+        """Return the file offset of a scheduler or key, or None if it is not in the export."""
         query = "SELECT at FROM others WHERE queue = ? AND kind = ? AND name = ?"
         row = self._run(query, (self._numbers[queue], kind, name)).fetchone()
         return int(row[0]) if row else None

@@ -1,7 +1,7 @@
-"""`archive list`, `verify`, `status`, `prune` and `accept` for a store of exports.
+"""Implement `archive list`, `verify`, `status`, `prune` and `accept` for export mode.
 
-An export's record is its metadata. The journal logs job changes between two exports, in segments.
-An accident file holds the jobs that one deletion, such as a flush, took from the server.
+An export's record is its metadata. The journal logs job changes between two exports, in segments. A
+bulk deletion file holds the jobs removed by a single deletion, such as a flush.
 """
 
 from collections import deque
@@ -54,7 +54,7 @@ GRACE_MS = 15_000
 
 
 class Stored(Struct, frozen=True):
-    """An export in the store."""
+    """Metadata and integrity status of a stored export."""
 
     time_ms: int
     size: int
@@ -62,7 +62,7 @@ class Stored(Struct, frozen=True):
     record: Record | None
     problems: tuple[str, ...]
     unknown: str = ""
-    """Why it could not be read, such as a missing key. Its integrity is then unknown."""
+    """Why the export could not be read and verified, such as a missing encryption key."""
 
 
 class Status(Struct, frozen=True):
@@ -83,11 +83,14 @@ class Status(Struct, frozen=True):
     quiet: tuple[Loss, ...] = ()
     coverage: Coverage = Coverage()
     reported_ms: int = 0
-    """When the archiver last stored anything."""
+    """When the backup process last wrote to the backup."""
 
 
 def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterator[Stored]:
-    """Yield the `last` exports (0: all), oldest first. `verify` reads each in full."""
+    """Yield the `last` exports, or all of them if `last` is 0, oldest first.
+
+    If `verify` is set, each export is read in full.
+    """
     listing = storage.listing(store)
     times = listing.times[-last:]
 
@@ -110,7 +113,7 @@ def list_exports(store: Store, last: int = 0, *, verify: bool = False) -> Iterat
 
 
 def _damaged_since_exports(store: Store, listing: Listing) -> Iterator[Stored]:
-    """Yield the accident files and journal segments that are damaged."""
+    """Yield the damaged bulk deletion files and change log segments."""
     for time_ms in listing.accidents:
         try:
             deque(storage.read(store, storage.read_record(store, time_ms, of_accident=True)), 0)
@@ -135,7 +138,7 @@ def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = Fa
             raise
         problems.append(f"{error.what}: {error.why}")
     damage_marker = records.object_name(time_ms, DAMAGED)
-    with suppress(ArchiveError):  # the store may be read-only
+    with suppress(ArchiveError):  # the backup location may be read-only
         if verify and problems:
             store.create(damage_marker, b"")
         elif verify and damage_marker in listing.sizes:
@@ -147,7 +150,10 @@ def _describe(store: Store, listing: Listing, time_ms: int, *, verify: bool = Fa
 
 @contextmanager
 def recording_damage(store: Store) -> Iterator[None]:
-    """Mark an export that a restore finds damaged, so `status` fails until the next one."""
+    """Mark an export as damaged if the block raises a damage error for it.
+
+    `archive status` then fails until the next export is stored.
+    """
     try:
         yield
     except ArchiveError as error:
@@ -161,7 +167,7 @@ def recording_damage(store: Store) -> Iterator[None]:
 def status(store: Store, server: Reached | None = None, *, is_routine: bool = False) -> Status:
     """Check that the newest export is stored, is recent, and was taken from `server`.
 
-    Unless `is_routine` is set, also compare the jobs of the store with those of the server.
+    Unless `is_routine` is set, also compare the backed-up jobs with the server's jobs.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -198,12 +204,12 @@ def status(store: Store, server: Reached | None = None, *, is_routine: bool = Fa
 def _delay(
     newest: Record, reported_ms: int, coverage: Coverage, *, has_stopped: bool
 ) -> Fault | None:
-    """Return the strongest sign that new jobs are not being stored."""
+    """Return the most serious fault showing that new jobs are not backed up, or None."""
     if is_overdue(newest, clock.now_ms()):
         due = shown_time(newest.time_ms + newest.window_ms)
         message = f"the next export was due by {due}, but the backup process has not stored it"
         return Fault("no_archiver", message)
-    # A restart of the archiver takes a moment, which matters only if jobs arrive in it.
+    # Allow time for the backup process to restart, unless jobs have arrived in the meantime.
     is_restarting = not coverage.lags and clock.now_ms() < reported_ms + RESTART_MS
     if (has_stopped and not is_restarting) or (
         newest.is_journaled and journal.is_overdue(reported_ms)
@@ -223,7 +229,7 @@ def _delay(
 def _failures(
     newest: Record, proof: Proof | None, exporter: ArchiverRecord, hints: Advice
 ) -> Iterator[Fault]:
-    """Yield the exports and test restores that the archiver could not make, with what to type."""
+    """Yield faults for incomplete or failed exports, and failed or overdue restore tests."""
     if exporter.unread:
         message = f"not all jobs are backed up, because {exporter.unread}. Raise maxmemory"
         yield Fault("behind", message)
@@ -236,7 +242,7 @@ def _failures(
 
 
 def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
-    """Describe the gaps of the last day. Those of a queue that follow each other count as one."""
+    """Describe the gaps of the last 24 hours, merging consecutive gaps in the same queue."""
     merged: list[MissedEvents] = []
     latest: dict[object, int] = {}
     for gap in (gap for gap in missed if gap.until_ms > clock.now_ms() - NOTED_MS):
@@ -251,7 +257,7 @@ def _recent_gaps(missed: Sequence[MissedEvents]) -> Iterator[str]:
 
 
 def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -> None:
-    """Delete the journal segments before an export, which makes them redundant.
+    """Delete the change log segments that an export has made redundant.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -264,26 +270,26 @@ def drop_journal(store: Store, before_ms: int, checkpoint: Callable[[], None]) -
 
 
 def is_overdue(newest: Record, now_ms: int) -> bool:
-    """Return whether a later export should have been stored, even if it took twice as long."""
+    """Return whether the next export is overdue, allowing it twice the previous duration."""
     return now_ms > newest.time_ms + newest.window_ms + newest.took_ms + GRACE_MS
 
 
 def describe_loss(
     loss: Loss, store: Store, target: str = "TARGET", options: Sequence[str] = ()
 ) -> str:
-    """Return a loss with the commands that restore it into `target`, or accept it."""
+    """Describe a loss, with the commands to restore it into `target` or acknowledge it."""
     return f"{loss}: {advice(loss, store, target, options)}"
 
 
 def advice(loss: Loss, store: Store, target: str, options: Sequence[str] = ()) -> str:
-    """Return the commands that restore a loss into `target`, or accept it."""
+    """Return the commands to restore a loss into `target` or acknowledge it."""
     only = loss.queues if loss.is_partly_accepted or not loss.is_major else ()
     target = lost_jobs.target_for(target, loss.queues)
     return lost_jobs.advice(str(store), shown_time(loss.export_ms), target, only, options)
 
 
 def accept(store: Store, queues: Sequence[str] = (), point: str | None = None) -> Sequence[Loss]:
-    """Accept recorded losses as intended, optionally only in `queues` or at `point`.
+    """Acknowledge recorded losses, optionally limited to `queues` or a restore `point`.
 
     Raises:
         UsageError: `usage`: a queue has lost no jobs.

@@ -69,14 +69,14 @@ def pulse(link: Link, queue: Queue, earlier: Pulse | None = None) -> Pulse:
 
 
 class Paired(Struct, frozen=True):
-    """The connections to a server, and how a store corresponds to it."""
+    """Connections to a server, and the mapping between the backup and that server."""
 
     masters: Masters
     pairing: Pairing
 
     @contextmanager
     def select(self, exported: Queue) -> Iterator[tuple[Link, Queue]]:
-        """Select the database that a queue is compared in; yield its connection and name there."""
+        """Select the database for an exported queue, and yield the connection and live queue."""
         db = self.pairing.compared_in(exported.db or 0)
         queue = Queue(exported.prefix, exported.name, None if db == self.masters.entry.db else db)
         with keyspace.selected(link := self.masters.link_of(queue), queue.db):
@@ -90,7 +90,7 @@ def pair_with(
     chosen: Sequence[Queue] = (),
     known_run_ids: Sequence[str] = (),
 ) -> Paired:
-    """Pair a server with the `chosen` queues of a store; by default, its newest export's."""
+    """Pair a server with the `chosen` queues, which default to the newest export's queues."""
     names = {
         *_addresses(masters),
         *_sentinel_names(sentinels),
@@ -135,7 +135,7 @@ def _state(link: Link, snapshot: QueueSnapshot, master: str) -> QueueState:
 
 
 def require_complete(gaps: Sequence[str]) -> None:
-    """Refuse a result that covers only a part of the queues.
+    """Raise an error if only some of the queues could be read.
 
     Raises:
         TargetError: `target.unreachable`.
@@ -152,7 +152,7 @@ def require_complete(gaps: Sequence[str]) -> None:
 
 
 def progress(link: Link, queue: Queue) -> Progress:
-    """Return the counters of a queue, whose database is selected."""
+    """Read a queue's counters. Its database must already be selected."""
     (counter,), extent = ask(link, [("GET", queue.key("id"))]), events.extent(link, queue)
     is_untrimmed = extent.is_untrimmed and bool(extent.first)
     return Progress(count(counter), extent.first, extent.last, extent.added, is_untrimmed)
@@ -183,13 +183,14 @@ def counters(masters: Masters) -> Counters:
 def may_evict_jobs(fields: Mapping[str, str]) -> bool:
     """Return whether the keys that a server has evicted may be jobs, given its INFO.
 
-    BullMQ sets no expiry on them. With `noeviction`, the policy has been changed since.
+    BullMQ sets no expiry on job keys. A policy of `noeviction` means that it was changed after the
+    eviction.
     """
     return not fields.get("maxmemory_policy", "").startswith("volatile")
 
 
 def infos(masters: Masters, *sections: str) -> list[Mapping[str, str]]:
-    """Return a section of INFO of each master; it is empty where it is refused."""
+    """Return each master's INFO fields, or an empty mapping if the command is denied."""
     answers = (info(link, *sections) for link in masters.links.values())
     return [{} if isinstance(fields, Unseen) else fields for fields in answers]
 

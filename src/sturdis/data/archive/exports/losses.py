@@ -32,7 +32,7 @@ def with_returns(
     server: Paired,
     checkpoint: Callable[[], None] = lambda: None,
 ) -> tuple[Loss, ...]:
-    """Return an export's unaccepted losses, with `back` set to the queues restored by now.
+    """Return an export's unacknowledged losses, with `back` set to the restored queues.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -73,7 +73,7 @@ def _check_queues(
     states: Sequence[QueueState],
     checkpoint: Callable[[], None],
 ) -> "list[_Check]":
-    """Check which jobs of a loss the queues in `states` have again."""
+    """Check which lost jobs have been restored to the queues in `states`."""
     with suppress_codes("archive.damaged"):  # `verify` reports damage
         record = storage.record_of(store, loss)
         exported = {state.name: state for state in record.queues}
@@ -121,7 +121,7 @@ class _Check:
         self._ran: frozenset[bytes] = frozenset()
         self._had_finished = self._is_any_back = self.lacks_one = False
         self.missing = 0
-        """The unfinished jobs that the queue lacks, among those that were checked."""
+        """The number of unfinished jobs found to be missing so far."""
 
     @property
     def is_restored(self) -> bool:
@@ -130,7 +130,7 @@ class _Check:
 
     @property
     def is_partly_restored(self) -> bool:
-        """Whether a restore has brought back some jobs, so that the rest is worth counting."""
+        """Whether some, but not all, of the jobs have been restored."""
         return self.lacks_one and bool(self._restored)
 
     def add(self, line: QueuePart) -> None:

@@ -1,4 +1,4 @@
-"""`archive prove` for exports: restores one into a scratch server, and counts its jobs."""
+"""Test an export by restoring it to a temporary server and counting its jobs."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -34,7 +34,8 @@ def prove(
 ) -> Proof:
     """Restore an export, compare each queue with its record, and store the result.
 
-    The live server cannot be compared: it has moved on, and an export is not of one moment.
+    The live server is not compared, because it keeps changing and an export is not a point-in-time
+    snapshot.
 
     Raises:
         ArchiveError: `archive.store`.

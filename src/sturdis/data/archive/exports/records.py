@@ -1,7 +1,7 @@
 """Object names and JSON records in a store of exports. See docs/archive-format.md.
 
-A record describes an export file, or the file of an accident: the jobs that one deletion took. The
-journal logs job changes between two exports. The user "accepts" a loss that was intended.
+A record describes an export file, or a file of the jobs removed by one bulk deletion. The change
+log holds job changes between two exports. The user can acknowledge ("accept") an intentional loss.
 """
 
 import re
@@ -27,7 +27,7 @@ DATA, RECORD, ACCEPTED = ".jsonl.zst", ".json", ".accepted"
 """Name suffixes: an export file, its record, and the marker of an accepted loss."""
 
 GONE = ".gone"
-"""Inserted before `DATA` and `RECORD` in the names of an accident's objects."""
+"""Inserted before `DATA` and `RECORD` in the object names of a bulk deletion."""
 
 DAMAGED = ".damaged"
 """Name suffix of the empty object that marks an export as damaged."""
@@ -53,7 +53,7 @@ class Progress(Struct, frozen=True):
 
     @property
     def created_ms(self) -> int:
-        """When the queue got its first job; 0 if its events no longer show that."""
+        """The time of the queue's first job, or 0 if its events have been trimmed."""
         return events.order(self.first_event)[0] if self.is_untrimmed else 0
 
 
@@ -78,7 +78,7 @@ class QueueState(Struct, frozen=True):
 
     @property
     def jobs(self) -> int:
-        """The number of its jobs in all states."""
+        """The total number of jobs across all states."""
         return sum(self.counts.values())
 
 
@@ -86,30 +86,32 @@ class Loss(Struct, frozen=True):
     """Jobs that the server no longer has."""
 
     export_ms: int
-    """The time in the accident's object names, which identifies this loss.
+    """The timestamp in the deletion's object names, which identifies this loss.
 
-    Earlier Sturdis releases stored no accidents, and used the time of the export before the loss.
-    """
+    Earlier Sturdis versions stored no deletion records, and used the time of the export before the
+    loss."""
     queues: tuple[Queue, ...]
     jobs: int
     is_major: bool
     """Whether the jobs were certainly lost. Otherwise they may have been removed on purpose."""
     is_made_up: bool = False
-    """Whether nothing is left to restore. Earlier releases went by the number of jobs."""
+    """Whether nothing is left to restore. Earlier versions based this on job counts."""
     counts: tuple[int, ...] = ()
     """The number of lost jobs in each of `queues`; empty in records of earlier releases."""
     back: tuple[Queue, ...] = ()
     """The queues whose jobs have been restored."""
     is_finished: bool = False
-    """Whether it raises no alarm and pins nothing. In early releases: all jobs had completed."""
+    """Whether the loss neither alerts nor blocks pruning.
+
+    In early versions, this meant that all of the jobs had completed."""
     is_partly_accepted: bool = False
-    """Whether some other queues of the loss were accepted, or are quiet."""
+    """Whether other queues affected by the loss were acknowledged or trigger no alert."""
     kind: str = ""
-    """The likely accident, such as `flush` or `drain`; empty if unknown."""
+    """The likely cause, such as `flush` or `drain`, or empty if unknown."""
     noticed_ms: int = 0
-    """When it was noticed; 0 if not recorded. It happened between `export_ms` and then."""
+    """The time the loss was detected, or 0 if not recorded. It occurred after `export_ms`."""
     quiet: tuple[Queue, ...] = ()
-    """The queues that raise no alarm: their jobs had failed, or went in the course of work."""
+    """Queues that trigger no alert, because their jobs had failed or were removed normally."""
     file: str = ""
     """The id of the file with its jobs, which a restore records on the server."""
     came_back: CameBack = ""
@@ -133,17 +135,17 @@ _ACCIDENTS = {
 
 
 class Accident(Struct, frozen=True, kw_only=True):
-    """Describes jobs that left the server without having completed."""
+    """Details of a deletion that removed jobs before they completed."""
 
     kind: str
     """A `ledger.verdicts.Kind`, such as "flush" or "drain"."""
     base_ms: int
-    """The time of the last export before the accident."""
+    """The time of the last export before the deletion."""
     noticed_ms: int
     unsaved: int = 0
     """The number of lost jobs whose data had not been read yet."""
     ran: tuple[int, ...] = ()
-    """For each queue of the record, the exported jobs that had completed before it."""
+    """For each queue, the number of exported jobs that completed before the deletion."""
 
 
 class MissedEvents(Struct, frozen=True):
@@ -186,15 +188,15 @@ class Counters(Struct, frozen=True):
     removals: int | None = None
 
     def removals_since(self, before: "Counters") -> int | None:
-        """Return the calls of LREM and LSET since an earlier reading."""
+        """Return the number of LREM and LSET calls since an earlier reading."""
         return self._growth(before, before.removals, self.removals)
 
     def flushes_since(self, before: "Counters") -> int | None:
-        """Return the calls of FLUSHALL and FLUSHDB since an earlier reading."""
+        """Return the number of FLUSHALL and FLUSHDB calls since an earlier reading."""
         return self._growth(before, before.flushes, self.flushes)
 
     def evictions_since(self, before: "Counters") -> int | None:
-        """Return the keys that were evicted since an earlier reading."""
+        """Return the number of keys evicted since an earlier reading."""
         return self._growth(before, before.evictions, self.evictions)
 
     def _growth(self, before: "Counters", old: int | None, new: int | None) -> int | None:
@@ -204,7 +206,7 @@ class Counters(Struct, frozen=True):
 
 
 class Record(Struct, frozen=True, kw_only=True):
-    """Describes an export, or the jobs of an accident. It is written last."""
+    """Metadata for an export or a bulk deletion, written after its data file."""
 
     format: int = VERSION
     time_ms: int
@@ -234,9 +236,9 @@ class Record(Struct, frozen=True, kw_only=True):
     removals: int | None = None
     """The server's totals, as in `Counters`; None if it does not report them."""
     journal_ms: int = 0
-    """The longest delay until the journal has a new job; 0 if there is no journal."""
+    """The maximum delay before a new job is in the change log, or 0 if there is no log."""
     compared_since_ms: int | None = None
-    """Accidents are stored for the time since this export. None in older Sturdis releases."""
+    """The time of the export since which deletions are recorded. None in older versions."""
     missed: tuple[MissedEvents, ...] = ()
     """The most recent journal gaps and evictions."""
     accident: Accident | None = None
@@ -253,7 +255,7 @@ class Record(Struct, frozen=True, kw_only=True):
 
     @property
     def queue_names(self) -> set[Queue]:
-        """The exported queues, and those that have lost jobs before."""
+        """The exported queues, plus any queues with a recorded loss."""
         lost = {name for loss in self.losses for name in loss.queues}
         return lost | {state.name for state in self.queues}
 
@@ -269,39 +271,39 @@ class Record(Struct, frozen=True, kw_only=True):
 
     @property
     def jobs(self) -> int:
-        """The jobs of all queues."""
+        """The total number of jobs in all queues."""
         return sum(state.jobs for state in self.queues)
 
     @property
     def next_ms(self) -> int:
-        """When the next export begins. The server rests for at least as long as it was read."""
+        """The start time of the next export, after a pause at least as long as this export."""
         return self.time_ms + max(self.every_ms, 2 * self.took_ms)
 
     @property
     def window_ms(self) -> int:
-        """The longest time for which a new job is in no stored export."""
+        """The maximum delay before a new job is included in a stored export."""
         return self.next_ms - self.time_ms + self.took_ms
 
 
 class Listing(Struct, frozen=True):
-    """The objects of a store of exports."""
+    """The objects at an export-mode backup location."""
 
     sizes: Mapping[str, int]
     times: tuple[int, ...]
     """The times of the complete exports, oldest first."""
     expected: Expectations = Expectations()
-    """What the archiver was told about queues that are drained on purpose."""
+    """The configured rules for queues that are drained intentionally."""
 
     @classmethod
     def of(cls, objects: Iterable[tuple[str, int]]) -> "Listing":
-        """Return the listing of names and sizes."""
+        """Build a listing from (name, size) pairs."""
         sizes = dict(objects)
         times = (time_of(name) for name in sizes if name.endswith(f"Z{RECORD}"))
         return cls(sizes, tuple(sorted(time_ms for time_ms in times if time_ms is not None)))
 
     @property
     def accidents(self) -> list[int]:
-        """The times of the accidents that have a record, the oldest first."""
+        """The timestamps of the recorded bulk deletions, oldest first."""
         times = (time_of(name) for name in self.sizes if name.endswith(GONE + RECORD))
         return sorted(time_ms for time_ms in times if time_ms is not None)
 

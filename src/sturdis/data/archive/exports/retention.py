@@ -1,8 +1,8 @@
-"""Decides which losses keep their jobs in the store, and which objects may be pruned.
+"""Decide which losses must be retained and which objects can be pruned.
 
-A loss is major if jobs were certainly lost, and minor if they may have been removed on purpose. A
-quiet one is ordinary use: it can be restored, but raises no alarm and keeps nothing. A loss is
-accepted once the user has declared it intended. A record is an export's metadata.
+A loss is major if jobs were definitely lost, and minor if they may have been removed on purpose. A
+quiet loss results from normal use: it can be restored, but triggers no alert and does not block
+pruning. A loss is accepted once the user has acknowledged it. A record is an export's metadata.
 """
 
 from collections.abc import Collection, Sequence
@@ -27,7 +27,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 MINOR_LOSSES, QUIET_LOSSES = 50, 20
-"""How many such losses are remembered. Some applications delete queues all day."""
+"""Limits on the number of losses tracked, since some applications delete queues often."""
 
 
 def was_deleted(before: Progress, after: Progress) -> bool:
@@ -55,7 +55,7 @@ def recorded(record: Record, listing: Listing, later: Sequence[Loss] = ()) -> tu
 
 
 def classified(loss: Loss, listing: Listing) -> Loss:
-    """Return a loss that is quiet if none of its missing queues raises an alarm."""
+    """Return the loss, marked as quiet if none of its missing queues warrants an alert."""
     intended = (queue for queue in loss.queues if listing.expected.excuses(loss.kind, queue))
     quiet, queues = tuple(dict.fromkeys((*loss.quiet, *intended))), missing(loss, listing)
     loss = replace(loss, quiet=quiet, is_made_up=not queues)
@@ -105,7 +105,7 @@ def _log_decisions(loss: Loss, listing: Listing) -> None:
 
 
 def quiet_parts(losses: Sequence[Loss], listing: Listing) -> tuple[Loss, ...]:
-    """Return what can be restored of some losses, but raises no alarm."""
+    """Return the parts of the given losses that are restorable but trigger no alert."""
     parts = []
     for loss in losses:
         queues = {*missing(loss, listing)} & {*loss.quiet}
@@ -136,12 +136,12 @@ def held(record: Record, listing: Listing) -> tuple[Loss, ...]:
 
 
 def expired(listing: Listing, since_ms: int, kept: Sequence[int]) -> tuple[str, ...]:
-    """Return the objects that no restore from `since_ms` on needs, records first.
+    """Return the objects not needed to restore from `since_ms` onward, records first.
 
     Args:
-        listing: The store.
-        since_ms: The last export before this time stays too, and so the newest always does.
-        kept: The times of further exports that stay.
+        listing: The objects in the store.
+        since_ms: The last export up to this time is also kept, so the newest is never pruned.
+        kept: The timestamps of additional exports to keep.
     """
     first = max((time_ms for time_ms in listing.times if time_ms <= since_ms), default=None)
     if first is None:

@@ -48,7 +48,7 @@ Further ones are delayed. Exports after a restore do not count.
 """
 
 GAP_EXPORTS = 4
-"""How many of those a gap may use. A queue that always has gaps must not delay an alarm."""
+"""A lower limit for exports triggered by gaps, so that frequent gaps cannot delay an alert."""
 
 POLL_SECONDS = 0.1
 
@@ -147,7 +147,7 @@ class Exporter:
 
     @property
     def _every(self) -> float:
-        # Only an export shows the jobs that were removed from a queue of Bull.
+        # Jobs removed from a Bull queue can only be detected by an export.
         is_blind = self._journal.refusal or (self._journal.has_bull and not self._is_billed)
         return self._chosen_every or (EVERY if is_blind else self._usual_every)
 
@@ -193,7 +193,7 @@ class Exporter:
 
     def _wait_until_due(self, began: float, took: float) -> None:
         """Wait until the next export is due, or the journal asks for one."""
-        earliest = began + 2 * took  # the server rests for as long as it was read
+        earliest = began + 2 * took  # pause for at least as long as the export took
         while True:
             self._journal.require_running()
             due = began + self._every
@@ -217,7 +217,7 @@ class Exporter:
         return self._start_times[-exports] + EVERY if len(self._start_times) >= exports else 0
 
     def is_healthy(self) -> bool:
-        """Return whether the backup is current and holds no loss; any thread may call this."""
+        """Return whether the backup is up to date and has no open loss. Thread-safe."""
         newest, proof = self._newest, self._proof.proof if self._proof else None
         return (
             newest is not None
@@ -244,7 +244,7 @@ class Exporter:
             raise _StoppedError
 
     def _yield_to_loss(self) -> None:
-        """Let the export that finds a loss go first, but only once, so that tests still happen."""
+        """Postpone the restore test if a loss is suspected, but only once so that it still runs."""
         self._checkpoint()
         if self._journal.loss_suspected.is_set() and not self._has_postponed:
             raise _PostponedError
@@ -266,8 +266,8 @@ class Exporter:
         self._report(record, before)
         unsettled = [loss for loss in record.losses if not loss.is_made_up]
         self._journal.note_export(record, {queue for loss in unsettled for queue in loss.queues})
-        if before:  # the export before stays usable, should this one be damaged
-            with suppress(ArchiveError):  # archiving needs no right to delete
+        if before:  # keep the previous export usable in case this one is damaged
+            with suppress(ArchiveError):  # backups do not require delete permission
                 inventory.drop_journal(self._store, before.time_ms, self._checkpoint)
         return record
 

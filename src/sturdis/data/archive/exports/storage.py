@@ -1,9 +1,9 @@
-"""Reads and writes the objects of a store of exports.
+"""Read and write the objects of an export-mode backup.
 
 Every function raises `ArchiveError` with the code `archive.store` if the store fails.
 
-Each export is a file of jobs plus a record, its JSON metadata. The jobs that an accident (such as a
-flush) deleted are stored in the same way.
+Each export consists of a job file and a JSON metadata record. Jobs removed by a bulk deletion, such
+as a flush, are stored the same way.
 """
 
 import hashlib
@@ -41,7 +41,7 @@ _LEFTOVERS = (layout.MARKER, layout.ARCHIVER, stores.PROBE)
 
 
 def require_usable(store: Store) -> Listing:
-    """List a store that is empty or holds exports, and refuse any other.
+    """List the backup location, which must be empty or contain exports.
 
     Raises:
         ArchiveError: `archive.foreign`: it holds something else.
@@ -77,7 +77,7 @@ def mark(store: Store) -> None:
 
 
 def listing(store: Store) -> Listing:
-    """Return the objects of a store of exports.
+    """List the objects of an export-mode backup.
 
     Raises:
         FormatError: `format.newer`.
@@ -122,7 +122,7 @@ def _readable(store: Store, objects: Listing) -> Listing:
 
 
 def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
-    """Store an export file, and return its size and hash. It counts once `complete` is called."""
+    """Upload an export file and return its size and hash. Call `complete` to commit it."""
     encryption.adopt_keys(store, EXPORTS_MARKER, time_ms)
     stream = segments.SnapshotUpload(chunks)
     store.upload(object_name(time_ms, DATA), stream)
@@ -130,14 +130,14 @@ def upload(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, st
 
 
 def upload_accident(store: Store, time_ms: int, chunks: Iterable[bytes]) -> tuple[int, str]:
-    """Store the jobs that an accident took, and return the file's size and hash."""
+    """Upload the jobs removed by a bulk deletion, and return the file's size and hash."""
     stream = segments.SnapshotUpload(chunks)
     store.upload(object_name(time_ms, GONE + DATA), stream)
     return stream.size, stream.sha256
 
 
 def complete(store: Store, record: Record) -> None:
-    """Store the record of an uploaded export or accident."""
+    """Write the metadata record for an uploaded export or bulk deletion."""
     store.upload(_name(record, RECORD), (formats.encode(record),))
 
 
@@ -146,12 +146,12 @@ def _name(record: Record, ending: str) -> str:
 
 
 def record_of(store: Store, loss: Loss) -> Record:
-    """Return the record of the file that has the jobs of a loss; errors as for `read_record`."""
+    """Read the record for a loss's job file. Raises the same errors as `read_record`."""
     return read_record(store, loss.export_ms, of_accident=bool(loss.noticed_ms))
 
 
 def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Record:
-    """Return the record of an export, or of an accident.
+    """Read the record of an export or a bulk deletion.
 
     Raises:
         ArchiveError: `archive.damaged`.
@@ -171,7 +171,7 @@ def read_record(store: Store, time_ms: int, *, of_accident: bool = False) -> Rec
 
 
 def newest_first(store: Store, times: Iterable[int]) -> Iterator[Record]:
-    """Yield the records of exports, without the damaged ones."""
+    """Yield export records, newest first, skipping damaged ones."""
     for time_ms in sorted(times, reverse=True):
         with suppress_codes("archive.damaged"):
             yield read_record(store, time_ms)
@@ -227,7 +227,7 @@ def write_file(path: Path, chunks: Iterable[bytes]) -> None:
 
 
 def no_room(why: str) -> OutputError:
-    """Return the error that the temporary copy of an export cannot be written."""
+    """Build the error raised when an export's temporary file cannot be written."""
     return OutputError(
         "output.file",
         "cannot write the temporary file for an export",

@@ -1,7 +1,7 @@
-"""Takes one export of all queues, and stores it only if it is complete.
+"""Export all queues, and store the export only if it is complete.
 
-A record is an export's metadata, and the journal logs job changes between two exports. Jobs that
-were deleted since the previous export are stored too, grouped by cause ("accident").
+A record is an export's metadata, and the change log holds job changes between two exports. Jobs
+deleted since the previous export are also stored, grouped by cause.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -44,14 +44,14 @@ ATTEMPTS = 3
 """An export starts again if a queue is deleted while it is read."""
 
 MAX_ACCIDENTS = 10
-"""The most accidents per export. Each uses one millisecond after its time as a name."""
+"""The maximum number of bulk deletions per export. Each reserves 1 ms for its name."""
 
 MISSED_KEPT = 20
 
 CHUNK = 1 << 20
 
 Checkpoint = Callable[[], None]
-"""Called between two steps of long work; raises to cancel it."""
+"""A callback invoked between the steps of a long operation. It raises to cancel."""
 
 
 def take(
@@ -65,7 +65,7 @@ def take(
     baseline: Baseline | None = None,
     journal: Recorder | None = None,
 ) -> Record:
-    """Store an export of all queues and the jobs that are gone since the last; return its record.
+    """Export all queues, store any jobs lost since the last export, and return the record.
 
     With `previous`, the record that the last call returned, a large store need not be listed.
     With the `baseline` of the last call, only changed jobs are read. A `journal` is started,
@@ -129,7 +129,7 @@ def _begin(
     journal: Recorder | None,
 ) -> int:
     """Choose a new export's time. Journal segments after that time belong to it."""
-    # After a step of the clock, the newest name must still be the newest export.
+    # The newest export must still sort last if the clock is set back.
     after_ms = max(clock.now_ms(), max(listing.times, default=0) + MAX_ACCIDENTS)
     if EXPORTS_MARKER not in listing.sizes:
         storage.mark(store)
@@ -151,7 +151,7 @@ def _compare(
     journal: Recorder | None,
     check: Checkpoint,
 ) -> Findings:
-    """Store the accidents between the previous export and the one in a file."""
+    """Record the bulk deletions between the previous export and the export at `path`."""
     if journal:
         journal.note_jobs(path, later.time_ms)
     if previous is None:
@@ -223,7 +223,7 @@ def _pair(
 def _export(
     link: Link, name: str, path: Path, baseline: Baseline, checkpoint: Checkpoint
 ) -> tuple[dict[Queue, Sighting], int]:
-    """Write the file; return its queues, and the commands that went to other masters."""
+    """Write the export, and return its queues and the command count for other masters."""
     commands = 0
     for attempts_left in reversed(range(ATTEMPTS)):
         logger.debug("export, attempt %d of %d", ATTEMPTS - attempts_left, ATTEMPTS)

@@ -1,1 +1,1 @@
-"""Where an archive is kept: folders, buckets and their encryption; start at store.py."""
+"""Backup storage backends (directories and buckets) and encryption. Start at store.py."""

@@ -1,4 +1,4 @@
-"""Encrypts and decrypts streams in the age format, with pyrage, in flat memory."""
+"""Encrypt and decrypt age streams with pyrage, using constant memory."""
 
 import io
 import itertools
@@ -10,7 +10,7 @@ from threading import Thread
 import pyrage
 
 AT_ONCE = 1 << 20
-"""Bytes up to which a stream is converted in one call; a longer one needs a thread."""
+"""Streams smaller than this are processed in one call. Larger ones need a thread."""
 
 
 class NoMatchingKeyError(Exception):
@@ -31,7 +31,7 @@ def is_public_key(text: str) -> bool:
 
 
 def encrypt(chunks: Iterable[bytes], recipients: Sequence[str]) -> Iterator[bytes]:
-    """Yield a stream, encrypted for public keys."""
+    """Encrypt a stream for the given public keys, and yield the encrypted chunks."""
     public_keys = [pyrage.x25519.Recipient.from_str(recipient) for recipient in recipients]
     batches = _batches(chunks)
     first = next(batches, b"")
@@ -43,7 +43,7 @@ def encrypt(chunks: Iterable[bytes], recipients: Sequence[str]) -> Iterator[byte
 
 
 class Decryptor:
-    """Decrypts with any of some secret keys."""
+    """Decrypts streams using any of the given secret keys."""
 
     def __init__(self, secrets: Iterable[str]) -> None:
         self._identities = [pyrage.x25519.Identity.from_str(secret) for secret in secrets]
@@ -70,7 +70,7 @@ class Decryptor:
 
 
 def _batches(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield a stream in parts of which only the last is shorter than `AT_ONCE`."""
+    """Regroup chunks into batches of at least `AT_ONCE` bytes, except for the last."""
     pending, size = [], 0
     for chunk in chunks:
         pending.append(chunk)
@@ -93,7 +93,7 @@ class _Pipe:
         self._copy = copy
         self._input: SimpleQueue[bytes] = SimpleQueue()
         self._is_hungry: SimpleQueue[bool] = SimpleQueue()
-        """The thread ends its turn with True if it needs input, and with False if it is done."""
+        """The worker thread sends True when it needs input and False when it is done."""
         self._unread = io.BytesIO()
         self._is_at_end = False
         self._output: list[bytes] = []
@@ -101,7 +101,7 @@ class _Pipe:
         self._is_complete = False
 
     def convert(self, batches: Iterator[bytes]) -> Iterator[bytes]:
-        """Yield the output for an input without empty parts."""
+        """Feed non-empty batches to the copy function and yield its output."""
         thread = Thread(target=self._run, name="age", daemon=True)
         thread.start()
         try:
@@ -114,10 +114,11 @@ class _Pipe:
                 if is_hungry:
                     self._input.put(next(batches, b""))
         finally:
-            if not sys.is_finalizing():  # a thread that wakes then is killed inside Rust's frames
+            # A thread woken during interpreter shutdown would be killed inside Rust code.
+            if not sys.is_finalizing():
                 self._input.put(b"")
                 thread.join()
-        if not self._is_complete:  # half an object must never be stored as a whole one
+        if not self._is_complete:  # never store a partial object as if it were complete
             raise self._error or RuntimeError("pyrage failed")
 
     def _run(self) -> None:
@@ -130,7 +131,7 @@ class _Pipe:
             self._is_hungry.put(item=False)
 
     def read(self, size: int = -1) -> bytes:
-        """Return the next input, for pyrage; empty at its end."""
+        """Return the next input bytes for pyrage, or empty bytes at EOF."""
         while not (data := self._unread.read(size)) and not self._is_at_end:
             self._is_hungry.put(item=True)
             batch = self._input.get()
@@ -138,7 +139,7 @@ class _Pipe:
         return data
 
     def write(self, data: bytes) -> int:
-        """Take output, from pyrage."""
+        """Buffer output written by pyrage."""
         self._output.append(data)
         return len(data)
 

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from obstore.store import S3Credential
 
 PROCESS_SECONDS = 60.0
-"""Timeout of a program that prints credentials."""
+"""The timeout for an external credential process."""
 
 DEFAULT_REGION = "us-east-1"
 """The region that obstore assumes if none is configured."""
@@ -40,7 +40,7 @@ _WEB_IDENTITY = ("web_identity_token_file", "role_arn", "role_session_name")
 
 @dataclass(frozen=True)
 class Settings:
-    """The arguments of a bucket's client that the environment alone does not give."""
+    """S3 client settings that obstore cannot read from the environment."""
 
     config: Mapping[str, str]
     allow_http: bool
@@ -54,7 +54,7 @@ class Settings:
 
 
 def settings(environ: Mapping[str, str]) -> Settings:
-    """Return the settings of the variables and of the profile; variables win.
+    """Load settings from the AWS profile and the environment, which takes precedence.
 
     Raises:
         SettingsError: The profile or the CA file is missing or cannot be read.
@@ -62,7 +62,7 @@ def settings(environ: Mapping[str, str]) -> Settings:
     check_variables(environ, "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
     name = environ.get("AWS_PROFILE") or environ.get("AWS_DEFAULT_PROFILE")
     has_credentials = any(map(environ.get, _CREDENTIAL_VARIABLES))
-    # With credentials in variables, a default profile may be of another provider.
+    # If the environment has credentials, the default profile may be for another provider.
     profile = {} if has_credentials and not name else _read_profile(environ, name)
     config = {}
     endpoint = ""
@@ -90,7 +90,7 @@ def settings(environ: Mapping[str, str]) -> Settings:
 def _region(
     environ: Mapping[str, str], profile: Mapping[str, str], *, has_endpoint: bool
 ) -> dict[str, str]:
-    """Return the setting of the region, where obstore would not take the right one."""
+    """Return an explicit region setting if obstore would otherwise use the wrong region."""
     given = environ.get("AWS_REGION") or environ.get("AWS_DEFAULT_REGION")
     region = given or profile.get("region", "")
     if not re.fullmatch(r"[\w.-]*", region, re.ASCII):
@@ -131,7 +131,7 @@ def _read_ini(path: str) -> dict[str, dict[str, str]]:
 
 
 def _profile_endpoint(profile: Mapping[str, str]) -> str:
-    """Return the endpoint that is nested under `s3`, else that of the whole profile."""
+    """Return the endpoint from the `s3` section, falling back to the profile's own endpoint."""
     pairs = (line.partition("=") for line in profile.get("s3", "").splitlines())
     nested = {key.strip(): value.strip() for key, _equals, value in pairs}
     return nested.get("endpoint_url") or profile.get("endpoint_url", "")

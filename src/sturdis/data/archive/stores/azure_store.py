@@ -31,7 +31,7 @@ _SETTINGS = {
     "sas_key": ("SharedAccessSignature", "AZURE_STORAGE_SAS_TOKEN", "AZURE_STORAGE_SAS_KEY"),
     "endpoint": ("BlobEndpoint", "AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
 }
-"""Each setting of obstore: its field in a connection string, and then its variables."""
+"""Maps each obstore setting to its connection string field and environment variables."""
 
 
 class AzureStore(BucketStore):

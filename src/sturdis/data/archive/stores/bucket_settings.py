@@ -1,4 +1,4 @@
-"""Checks of a bucket's settings. obstore panics at a value that makes no URL or header."""
+"""Validate bucket settings, since obstore panics on an invalid URL or header value."""
 
 import re
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ _ENDPOINT = re.compile(
 
 
 class SettingsError(Exception):
-    """The settings of a bucket cannot be used. The message holds no secret."""
+    """The bucket settings are invalid. The message never includes secrets."""
 
     def __init__(self, why: str, do: str = "") -> None:
         super().__init__(why)
@@ -19,9 +19,10 @@ class SettingsError(Exception):
 
 
 def check_variables(environ: Mapping[str, str], *names: str) -> None:
-    """Refuse a variable that is set, but empty or with a control character.
+    """Reject environment variables that are empty or contain control characters.
 
-    An empty one is not taken as unset: the data would go to another provider or account.
+    An empty value is not treated as unset, because the data could then go to the wrong provider or
+    account.
 
     Raises:
         SettingsError: With the variable's name.
@@ -37,10 +38,10 @@ def check_variables(environ: Mapping[str, str], *names: str) -> None:
 
 
 def check_endpoint(name: str, url: str) -> str:
-    """Return the URL of a server, which the setting `name` gave.
+    """Validate and return the endpoint URL from the setting `name`.
 
     Raises:
-        SettingsError: It is not one. Its text is not repeated, since it may hold a password.
+        SettingsError: The URL is invalid. It is not quoted, since it may contain a password.
     """
     try:
         parts = urlsplit(url)

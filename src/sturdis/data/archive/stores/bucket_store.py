@@ -1,4 +1,4 @@
-"""A store in a bucket, through obstore: docs/decisions/archive.md#over-a-real-network."""
+"""Bucket storage using obstore. See docs/decisions/archive.md#over-a-real-network."""
 
 import contextlib
 import itertools
@@ -29,16 +29,16 @@ if TYPE_CHECKING:
 logger = Logger(__name__)
 
 REQUEST_SECONDS = 15
-"""Longest silence of the store in a request. A download may take any time."""
+"""The idle timeout for a request. There is no limit on total download time."""
 
 RETRY_SECONDS = 5
-"""How long obstore repeats a request that fails at once."""
+"""How long obstore retries a request that fails immediately."""
 
 ATTEMPTS = 3
-"""Attempts at a request whose connection breaks or goes silent."""
+"""The maximum number of attempts when a connection drops or times out."""
 
 RESUME_SILENCES = 8
-"""A download that has begun is given up after this many `REQUEST_SECONDS` without a byte."""
+"""A download is abandoned after this many `REQUEST_SECONDS` periods without data."""
 
 USUAL_UPLOAD, SLOWEST_UPLOAD = 1 << 20, 32 << 10
 """The upload rates in bytes per second that timeouts assume, as obstore reports no progress.
@@ -89,7 +89,7 @@ class BucketStore(ABC):
             raise ExistsError(name)
 
     def _create(self, name: str, content: bytes) -> bool:
-        """Store an object, and return whether its name was free."""
+        """Create an object, and return False if it already exists."""
         if self.is_atomic:
             try:
                 self._put(name, content, only_new=True)
@@ -135,7 +135,7 @@ class BucketStore(ABC):
                 obstore.put(client, name, parts, chunk_size=PART, max_concurrency=PARTS_AT_ONCE)
 
     def read(self, name: str) -> Iterator[bytes]:
-        """See `Store.read`. A download that breaks or goes silent is resumed where it stopped."""
+        """See `Store.read`. Interrupted or stalled downloads are resumed."""
         with self._request("read", name):
             result = self._retry(lambda: obstore.get(self._bucket, name))
             size, version = result.meta["size"], result.meta["e_tag"]
@@ -162,7 +162,7 @@ class BucketStore(ABC):
                 retries += 1
 
     def exists(self, name: str) -> bool:
-        """Return whether there is an object, in one request."""
+        """Return whether an object exists, using a single request."""
         with self._request("look up", name):
             try:
                 obstore.head(self._bucket, name)
@@ -221,7 +221,7 @@ class BucketStore(ABC):
     def _uploader(
         self, size: int, rate: float, *, retries_timeouts: bool = False
     ) -> Iterator[Bucket]:
-        """Yield a client with time to send `size` bytes; after a timeout the next gets more."""
+        """Yield a client whose timeout allows for `size` bytes. The timeout grows if it expires."""
         needed = 0.75 + size / rate / self._silence
         timeout = self._silence * 2 ** math.ceil(math.log2(needed))  # few distinct clients
         try:
@@ -232,7 +232,7 @@ class BucketStore(ABC):
             raise
 
     def _retry(self, request: Callable[[], Result]) -> Result:
-        """Repeat an idempotent request; obstore does not after a timeout or a broken reply."""
+        """Retry an idempotent request, since obstore gives up on timeouts and broken replies."""
         for _attempt in range(ATTEMPTS - 1):
             try:
                 return request()
@@ -285,7 +285,7 @@ def _drain(buffer: bytearray) -> Iterator[bytes]:
 
 
 def is_not_implemented(error: Exception) -> bool:
-    """Return whether the server lacks something that a request asked for."""
+    """Return whether the server rejected a request as not implemented."""
     return _status(error) == "501" or "<Code>NotImplemented<" in str(error)
 
 

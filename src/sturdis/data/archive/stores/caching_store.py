@@ -1,4 +1,4 @@
-"""A store that does not download the objects that it has just created."""
+"""A store wrapper that caches recently created objects in memory."""
 
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator

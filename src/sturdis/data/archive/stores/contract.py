@@ -20,7 +20,7 @@ def breach(store: Store) -> str:
         return _breach(store, small, large)
     finally:
         for name in (small, large):
-            with contextlib.suppress(ArchiveError):  # archiving needs no right to delete
+            with contextlib.suppress(ArchiveError):  # backups do not require delete permission
                 store.remove(name)
 
 

@@ -22,11 +22,11 @@ MARKERS = (layout.EXPORTS_MARKER, layout.MARKER)
 """The marker names, by precedence: a store of exports may have a leftover archive marker."""
 
 _REVEALING = re.compile(r"(.*\baccepted-)[0-9a-f]+")
-"""Names that end in a hash of a queue's name, with which anyone could confirm a guess."""
+"""Matches names ending in a hash of a queue name, which could be used to guess that name."""
 
 
 class EncryptedStore:
-    """A `Store` for a process that has keys.
+    """A `Store` wrapper that encrypts and decrypts objects.
 
     It reads plain and encrypted objects alike. A plain store stays plain until an archiver calls
     `adopt_keys`. Anyone with the bucket can change the marker, so nothing is encrypted for a key
@@ -39,7 +39,7 @@ class EncryptedStore:
         self._periods: tuple[KeyPeriod, ...] | None = None
         """The key periods in the marker; None if it was not read yet, or is lost."""
         self._is_archiver = False
-        """Whether this process has chosen the recipients, which no marker changes afterwards."""
+        """Whether this process has set the recipients, so that later marker changes are ignored."""
         self._dropped: frozenset[str] = frozenset()
         """Recipients in the marker that this process leaves out, since it rotates the key."""
         self._has_decrypted = False
@@ -71,7 +71,7 @@ class EncryptedStore:
             try:
                 self._plain.create(name, b"".join(age.encrypt((content,), recipients)))
             except ExistsError:
-                # The same content is encrypted to other bytes each time.
+                # Encryption is not deterministic, so compare the plaintext.
                 if b"".join(self.read(name)) != content:
                     raise
 
@@ -107,7 +107,7 @@ class EncryptedStore:
             raise key_periods.wrong_key(name, period, self._keys.secrets) from error
 
     def exists(self, name: str) -> bool:
-        """Return whether there is an object."""
+        """Return whether an object exists."""
         if match := _REVEALING.fullmatch(name):
             return name in dict(self.objects(match[1]))
         return stores.exists(self._plain, name)
@@ -126,7 +126,7 @@ class EncryptedStore:
             except ArchiveError as error:
                 if error.code == "archive.store":
                     raise
-                # It keeps its random name, and so accepts nothing.
+                # The object keeps its random name, so it acknowledges no loss.
         real = {name: self._real_names[name] for name in hidden & self._real_names.keys()}
         return sorted({(real[name], 0) if name in real else (name, size) for name, size in listed})
 
@@ -154,7 +154,7 @@ class EncryptedStore:
             self._periods = periods
 
     def periods(self) -> tuple[KeyPeriod, ...]:
-        """Return who can open what, the oldest period first; none if the store is plain.
+        """Return the key periods, oldest first, or an empty tuple if the store is unencrypted.
 
         Raises:
             ArchiveError: `archive.key`; `archive.store`.
@@ -183,8 +183,8 @@ class EncryptedStore:
         """Return the recipients to encrypt for. Old ones are dropped only in a key rotation.
 
         Raises:
-            ArchiveError: `archive.key`: it could not read what the last one wrote, or lacks one of
-                its recipients; `archive.store`.
+            ArchiveError: `archive.key` if a current key or recipient was not provided;
+                `archive.store`.
         """
         periods = self.periods()
         if self.public_keys - {recipient for period in periods for recipient in period.recipients}:
@@ -202,7 +202,7 @@ class EncryptedStore:
         return not self._periods or self._periods[-1].recipients != chosen
 
     def adopt_keys(self, marker: str, since_ms: int) -> None:
-        """Encrypt for our keys from a time on, at which the caller starts a chain or an export.
+        """Use this process's keys from `since_ms`, when the caller starts a new chain or export.
 
         Raises:
             ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
@@ -210,7 +210,7 @@ class EncryptedStore:
         if self.has_other_keys():
             periods = (*self.periods(), KeyPeriod(since_ms, self.chosen_recipients()))
             content = b"".join(self._plain.read(marker))
-            self.require_key(marker, content)  # refuses one that is damaged
+            self.require_key(marker, content)  # rejects a damaged marker
             # Re-encrypt these first: the new keys alone must open the store-wide objects.
             for name in _summaries(self._plain.objects()):
                 self._encrypt_again(name, periods[-1])
@@ -246,7 +246,7 @@ class EncryptedStore:
         return tuple(sorted(current | self._keys.recipients))
 
     def require_current_key(self) -> None:
-        """Refuse to write with only earlier keys."""
+        """Raise an error if only outdated keys were provided."""
         if (periods := self.periods()) and not periods[-1].opens_with(self._keys.secrets):
             raise key_periods.wrong_key(f"the backup at {self}", periods[-1], self._keys.secrets)
 
@@ -255,12 +255,12 @@ class EncryptedStore:
         if name is None:
             return
         content = b"".join(self._plain.read(name))
-        with suppress_codes("archive.damaged"):  # a damaged marker says nothing
+        with suppress_codes("archive.damaged"):  # ignore a damaged marker
             self.require_key(name, content)
 
 
 def _summaries(objects: Iterable[tuple[str, int]]) -> list[str]:
-    """Name the store-wide objects, the records of accepted losses, and the last test restore."""
+    """List the store-wide objects, the loss acknowledgements and the last restore test."""
     names = [
         name for name, size in objects if size and not name.startswith((*MARKERS, stores.PROBE))
     ]

@@ -29,7 +29,7 @@ def _with_keys(store: Store) -> "EncryptedStore | None":
 
 
 def require_key(store: Store, name: str, marker: bytes) -> None:
-    """Refuse a store whose marker names none of the keys that were given.
+    """Raise an error if the store is encrypted and none of the provided keys match.
 
     Raises:
         ArchiveError: `archive.key`; `archive.damaged`.
@@ -41,7 +41,7 @@ def require_key(store: Store, name: str, marker: bytes) -> None:
 
 
 def require_key_early(store: Store) -> None:
-    """Run `require_key` up front, leaving the store's other errors to the later work.
+    """Call `require_key` up front, ignoring all errors except key errors.
 
     Raises:
         ArchiveError: `archive.key`.
@@ -54,7 +54,7 @@ def require_key_early(store: Store) -> None:
 
 
 def require_current_key(store: Store) -> None:
-    """Refuse keys that open only earlier points.
+    """Raise an error if the provided keys can only decrypt older restore points.
 
     Raises:
         ArchiveError: `archive.key`; `archive.store`.
@@ -64,7 +64,7 @@ def require_current_key(store: Store) -> None:
 
 
 def refuse_encrypted(name: str, start: bytes) -> None:
-    """Refuse content that is still encrypted, as without a key in a store whose marker is lost.
+    """Reject encrypted content, which is seen if the marker is lost and no key was given.
 
     Raises:
         ArchiveError: `archive.key`.
@@ -91,7 +91,7 @@ def needs_new_chain(store: Store, chains: Sequence[Chain]) -> bool:
 
 
 def adopt_keys(store: Store, marker: str, since_ms: int) -> None:
-    """Do `EncryptedStore.adopt_keys`, if keys were given.
+    """Call `EncryptedStore.adopt_keys` if the store was opened with keys.
 
     Raises:
         ArchiveError: `archive.key`, `archive.damaged`; `archive.store`.
@@ -118,14 +118,15 @@ def locked(store: Store, name: str) -> KeyPeriod | None:
 
 
 def openable(store: Store, chains: Sequence[Chain]) -> list[Chain]:
-    """Return the chains that the given keys open; errors as for `locked`."""
+    """Return the chains that can be decrypted. Raises the same errors as `locked`."""
     return [chain for chain in chains if not locked(store, chain.name)]
 
 
 def unopened(store: Store, times_ms: Sequence[int]) -> Unopened | None:
     """Return the early part that cannot be decrypted, given chains' or exports' start times.
 
-    The newest is never left out: without it, jobs that have run since would be taken for lost.
+    The newest chain or export is never skipped, or jobs that have since run would be reported as
+    lost.
     """
     for time_ms, after in reversed([*pairwise(times_ms)]):
         if period := locked(store, layout.compact(time_ms)):
@@ -144,7 +145,7 @@ def searchable(store: Store, chains: Sequence[Chain]) -> tuple[list[Chain], Unop
 
 @contextmanager
 def searching(rest: Unopened | None) -> Iterator[None]:
-    """Add to a "not in the archive" error that an undecryptable part was not searched."""
+    """Add a note to "not found" errors that an undecryptable range was not searched."""
     try:
         yield
     except ArchiveError as error:
@@ -201,7 +202,7 @@ def coverage(store: Store) -> Coverage | None:
     names: list[str] = []
     if periods[1:] or periods[0].since_ms:
         names = [name for name, size in store.objects() if size]
-    # The last proof before each change was encrypted again.
+    # The last restore test before each key change was re-encrypted.
     proofs = {
         key_periods.period_of(name, periods): name
         for name in names

@@ -17,7 +17,7 @@ _METADATA_PATHS = (
     "/metadata/identity/",
     "/computeMetadata/",
 )
-"""Where the client asks for the machine's role, which it does only if it has no credentials."""
+"""Instance metadata paths, which the client only queries when it has no credentials."""
 
 _WRONG_KEY = (
     "AuthenticationFailed", "InvalidAccessKeyId", "InvalidAuthenticationInfo", "InvalidSecurity",
@@ -37,7 +37,7 @@ _NETWORK = {
     "HostUnreachable": "the host is unreachable",
     "TimedOut": "the request timed out",
 }
-"""Words in the client's error, and what they mean."""
+"""Maps substrings of client errors to readable descriptions."""
 
 
 @dataclass(frozen=True)

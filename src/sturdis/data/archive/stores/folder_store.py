@@ -1,4 +1,4 @@
-"""A store in a folder: each object is a file, synced to disk before it gets its name."""
+"""Directory storage. Each object is a file that is fsynced, then moved into place."""
 
 import contextlib
 import os
@@ -54,7 +54,7 @@ class FolderStore:
                 yield chunk
 
     def exists(self, name: str) -> bool:
-        """Return whether there is an object."""
+        """Return whether an object exists."""
         with self._request("look up", name):
             self._require_root()
             return (self._root / name).exists()

@@ -1,7 +1,7 @@
-"""A store in a bucket of Google Cloud Storage.
+"""Google Cloud Storage backend.
 
-No emulator speaks the XML API that obstore uses, so the tests cannot hold this store to its
-contract. It therefore tries the contract on the real bucket before its first write.
+No emulator supports the XML API that obstore uses, so the contract tests cannot cover this store.
+Instead, it checks the contract against the real bucket before its first write.
 """
 
 import contextlib
@@ -76,7 +76,7 @@ def _credentials_error(environ: Mapping[str, str]) -> SettingsError:
 
 
 def _credentials_types(environ: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Yield each variable or file that has credentials, with the `type` field of those."""
+    """Yield each credentials source (variable or file) and its `type` field."""
     if key := environ.get("GOOGLE_SERVICE_ACCOUNT_KEY"):
         yield "GOOGLE_SERVICE_ACCOUNT_KEY", _type_field(key)
     paths = {name: environ[name] for name in _KEY_FILE_VARIABLES if name in environ}

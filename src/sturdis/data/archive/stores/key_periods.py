@@ -1,6 +1,6 @@
-"""Key periods: the entries of a store's marker that say which keys open which objects.
+"""Key periods: the marker entries that record which keys decrypt which objects.
 
-docs/decisions/archive.md#encryption has the reasons.
+See docs/decisions/archive.md#encryption for the rationale.
 """
 
 import re
@@ -15,10 +15,10 @@ from sturdis.errors import ArchiveError
 from sturdis.text import units
 
 ENCRYPTED = 2
-"""The format of the marker of an encrypted store. Releases that cannot decrypt refuse it."""
+"""The marker format of an encrypted store. Versions without encryption support reject it."""
 
 MAGIC = b"age-encryption.org/v1\n"
-"""How an encrypted object begins."""
+"""The first bytes of an encrypted object."""
 
 UNREADABLE = ("archive.damaged", "archive.key")
 """Error codes on which a comparison with older objects is skipped instead of failing.
@@ -35,7 +35,7 @@ _TIME = re.compile(r"\d{8}T\d{6}\.\d{3}Z")
 
 
 class KeyPeriod(Struct, frozen=True):
-    """The chains or exports from a time on, up to the next period, and who can open them."""
+    """A period in which chains or exports are encrypted for the same recipients."""
 
     since_ms: int
     """When the period begins; 0 if the store was encrypted from its start."""
@@ -69,16 +69,16 @@ def known_format(content: bytes) -> int:
 
 
 def in_marker(content: bytes, periods: Sequence[KeyPeriod]) -> bytes:
-    """Return a marker with these periods, and its other fields as they are."""
+    """Return the marker with its key periods replaced and its other fields preserved."""
     fields = msgspec.json.decode(content)
     return msgspec.json.encode(fields | {"format": ENCRYPTED, "encryption": periods})
 
 
 def recipients_for(keys: Keys, periods: Sequence[KeyPeriod]) -> tuple[str, ...]:
-    """Return whom an archiver with these keys encrypts for.
+    """Return the recipients to encrypt for, given the available keys.
 
-    A key that the store has never seen replaces the others, which then only read. So the order of
-    the keys does not matter, and `age-keygen >> key` is a rotation.
+    A key that is new to the store replaces the others, which are then only used for decryption. Key
+    order therefore does not matter, and `age-keygen >> key` rotates the key.
     """
     known = {key for period in periods for key in period.recipients}
     active = {key for key in keys.secrets if key not in known}
@@ -105,7 +105,7 @@ def period_of(name: str, periods: Sequence[KeyPeriod]) -> KeyPeriod | None:
 
 
 def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:
-    """Return the error that a store or an object is encrypted, and no key was given."""
+    """Build the error for encrypted data when no key was provided."""
     needed = f"the key for {_either(period)}" if period else "a key"
     return ArchiveError(
         "archive.key",
@@ -116,7 +116,7 @@ def no_key(what: str, period: KeyPeriod | None = None) -> ArchiveError:
 
 
 def wrong_key(what: str, period: KeyPeriod | None, given: Collection[str]) -> ArchiveError:
-    """Return the error that a store or an object is encrypted for other keys than `given`."""
+    """Build the error for data that none of the `given` keys can decrypt."""
     needed = (
         f"it needs the key for {_either(period)}"
         if period
@@ -136,7 +136,7 @@ def lacking(period: KeyPeriod) -> str:
 
 
 def not_given(store: str, unknown: Collection[str], keys: Keys) -> ArchiveError:
-    """Return the error that a marker names recipients for which this process will not encrypt."""
+    """Build the error for a marker that lists recipients this process was not given."""
     return ArchiveError(
         "archive.key",
         f"the backup at {store} lists a recipient that you did not pass",

@@ -13,13 +13,13 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 FORMS = "a directory (./PATH or file:///PATH), or a bucket (s3://, az:// or gs://BUCKET/PREFIX)"
-"""The forms of a store's address, for help."""
+"""Help text listing the supported backup location formats."""
 
 _SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:|[^/]*[@:]")
 
 
 def open_store(address: str, key_files: Sequence[str] = ()) -> Store:
-    """Return the store at a URL, or in the folder at a plain path, with the keys for it.
+    """Open the store at a URL or directory path, with encryption if keys are configured.
 
     Args:
         address: The store's address.
@@ -65,7 +65,7 @@ def _open_plain(address: str) -> Store:
 
 
 def is_bucket(address: str) -> bool:
-    """Return whether an address is that of a bucket."""
+    """Return whether an address is a bucket URL."""
     return address.lower().startswith(("s3://", "az://", "gs://"))
 
 

@@ -1,4 +1,4 @@
-"""A store in a bucket of Amazon S3, or of another provider that speaks S3."""
+"""Storage backend for Amazon S3 and S3-compatible providers."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""The store of an archive: a folder, or a bucket of S3, Azure or Google Cloud.
+"""The storage interface for backups, in a directory or an S3, Azure or Google bucket.
 
 tests/data/archive/test_stores.py is the contract of every store.
 """
@@ -12,7 +12,7 @@ from sturdis.errors import ArchiveError
 from sturdis.text.invocation import sturdis
 
 PROBE = "probe"
-"""Name of the object that tests conditional creates. It stays if it may not be deleted."""
+"""Name of the object used to test conditional creates. Left behind if deletion is denied."""
 
 
 class ExistsError(Exception):
@@ -20,7 +20,7 @@ class ExistsError(Exception):
 
 
 class Store(Protocol):
-    """Objects by name. A write is atomic, and durable when it returns.
+    """A store of named objects. Writes are atomic, and durable once they return.
 
     Every method raises `ArchiveError` with the code `archive.store` if the store does not answer
     or refuses; the caller may retry.
@@ -34,7 +34,7 @@ class Store(Protocol):
         """
 
     def upload(self, name: str, chunks: Iterable[bytes]) -> None:
-        """Store an object of any size; one of that name is replaced."""
+        """Upload an object of any size, replacing any existing object with the same name."""
 
     def read(self, name: str) -> Iterator[bytes]:
         """Yield the content of an object.
@@ -51,7 +51,7 @@ class Store(Protocol):
 
 
 def exists(store: Store, name: str) -> bool:
-    """Return whether there is an object; by a listing if the store has no cheaper way.
+    """Return whether an object exists, falling back to a listing if necessary.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -75,13 +75,13 @@ def is_guarded(store: Store) -> bool:
     except ExistsError:
         return getattr(store, "is_atomic", True)
     finally:
-        with contextlib.suppress(ArchiveError):  # archiving needs no right to delete
+        with contextlib.suppress(ArchiveError):  # backups do not require delete permission
             store.remove(PROBE)
     return False
 
 
 def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
-    """Return the error that a store does not answer, or refuses."""
+    """Build the error for a store that is unreachable or denies access."""
     return ArchiveError(
         "archive.store",
         f"cannot access the backup at {address}",
@@ -91,7 +91,7 @@ def unavailable(address: str, why: str, do: str = "") -> ArchiveError:
 
 
 def lacking(address: str, name: str) -> ArchiveError:
-    """Return the error that an object is gone."""
+    """Build the error for a missing object."""
     return ArchiveError(
         "archive.damaged",
         f"{name} is missing",

@@ -1,1 +1,1 @@
-"""Backup of the replication stream: `writer` stores it, and `loss` finds the jobs that it lost."""
+"""Replication-mode backup: `writer` stores the stream, and `loss` detects lost jobs."""

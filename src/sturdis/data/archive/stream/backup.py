@@ -1,4 +1,4 @@
-"""The archive of the replication stream as a `Backup`."""
+"""The `Backup` implementation for replication mode."""
 
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -144,7 +144,7 @@ class StreamBackup:
         )
 
     def _quiet(self, status: run.Status, server: Reached, link: Link) -> list[QuietLoss]:
-        """Return the last deletions that raise no alarm, and have not been undone."""
+        """Return recent deletions that trigger no alert and have not been restored."""
         since_ms = clock.now_ms() - QUIET_MS
         events = self.deletions(since_ms, SEARCH_SECONDS).events
         of_servers = (loss for loss in status.of_failed_jobs if loss.time_ms >= since_ms)

@@ -22,7 +22,7 @@ from sturdis.model import formats
 from sturdis.text.invocation import sturdis
 
 CODES = ("archive.damaged", "archive.moment")
-"""Codes with which a restore fails at a damaged object."""
+"""Error codes raised when a restore encounters a damaged object."""
 
 RECORDED = (
     "the backup process now takes a new snapshot. If it is not running, start "

@@ -23,7 +23,7 @@ WAIT_SECONDS = 0.05
 """How long a segment waits for a fresh key count before it uses the previous one."""
 
 LEAST_LOST = 10
-"""The smallest partial loss of keys that counts. Locks and the like expire in any restart."""
+"""The smallest significant drop in key count. Keys such as locks expire in any restart."""
 
 TAIL_OBJECTS = 3
 """Objects at the end of a chain that are searched for a key count; the end marker has none."""
@@ -82,7 +82,7 @@ class KeyCount:
             if was_open:  # the server may have closed it as idle
                 self._poll()
             return
-        # After a restart, or while it loads, the server does not count the keys of this chain.
+        # After a restart or while loading, the server's key count does not apply to this chain.
         if isinstance(info, Unseen) or info.get("run_id") != self._run_id:
             return
         if info.get("loading", "0") == "0":

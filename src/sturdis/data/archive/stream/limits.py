@@ -18,12 +18,12 @@ OLDEST_TRANSLATING = (9, 1, 0)
 """The oldest Valkey that understands the output of `translation`: the embedded one."""
 
 READ_BYTES, READ_OBJECTS = 16 << 20, 200
-"""Up to this size and object count, `status` itself checks an archive never test-restored."""
+"""Limits up to which `status` scans a backup that has had no restore test."""
 
 SHOWN_KEYS = 20
 
 _PACKAGED = ((7, 4), (8, 6), (8, 8))
-"""Release lines of Redis since 7.4 that conda-forge has; for another, a later one is installed."""
+"""Redis versions since 7.4 on conda-forge. For other versions, a later one is installed."""
 
 _Release = TypeVar("_Release", bound=Release)
 
@@ -51,13 +51,13 @@ def how_to_get(archived: str) -> str:
 
 
 def no_reader(archived: str, why: str) -> DataError:
-    """Return the error that no server here loads an archive at all."""
+    """Build the error for a backup that no installed server can load."""
     what = f"no server on this machine can load this backup of {archived or 'an unknown version'}"
     return DataError("data.newer_server", what, why=why, do=how_to_get(archived))
 
 
 def only_queues(archived: str, left_out: Sequence[str]) -> DataError:
-    """Return the error that the embedded server cannot hold some keys of an archive."""
+    """Build the error for a backup with keys that the embedded server does not support."""
     return DataError(
         "data.newer_server",
         f"only the queues in this backup of {archived} can be restored on this machine",
@@ -135,7 +135,7 @@ def limits(archived: Release, installed: Sequence[Release]) -> Iterator[RestoreL
 
 
 def with_limits(notify: Callable[[Notice], None]) -> Callable[[Notice], None]:
-    """Return `notify`, extended to report the limits once for each release that is archived."""
+    """Wrap `notify` to also report restore limitations once per server version."""
     reported: set[str] = set()
 
     def extended(notice: Notice) -> None:

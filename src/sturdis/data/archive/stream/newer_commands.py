@@ -36,7 +36,7 @@ _TYPES = {
     b"TOPK": "top-k list",
     b"TS": "time series",
 }
-"""Types that the embedded server lacks, by the commands that write them, or by their prefix."""
+"""Maps command names or prefixes to the data types that the embedded server lacks."""
 
 _KEY_IN_EVERY_THIRD_WORD = (b"JSON.MSET", b"TS.MADD")
 
@@ -172,7 +172,7 @@ def _fields_last(words: Words) -> Sequence[Words]:
 
 
 def _stream_options(words: Words) -> tuple[dict[bytes, bytes], int]:
-    """Return the options of XADD or XTRIM, each with its last word, and the index after them."""
+    """Parse XADD or XTRIM options. Return each one's last argument, and the next index."""
     options, at = {}, 2
     while at < len(words) and (option := words[at].upper()) in _STREAM_OPTIONS:
         at += _STREAM_OPTIONS[option]

@@ -51,7 +51,7 @@ class StreamCommand(Struct, frozen=True):
 
     @property
     def name(self) -> bytes:
-        """Its name, in capitals."""
+        """The command name in uppercase."""
         return self.words[0].upper()
 
     def is_of_queue(self, queue: bytes) -> bool:
@@ -83,7 +83,7 @@ def members_of(name: bytes, words: Sequence[bytes]) -> Sequence[bytes]:
 
 
 Write = tuple[int, bytes, Sequence[bytes]]
-"""A command's database, its name in capitals, and all its words."""
+"""A command as (database, uppercase name, full argument list)."""
 
 
 class Unit(Struct, frozen=True, gc=False):
@@ -92,14 +92,14 @@ class Unit(Struct, frozen=True, gc=False):
     history: str
     """The replication ID."""
     offset: int
-    """The replication offset just before it."""
+    """The replication offset just before this unit."""
     time_ms: int
     """When its segment ended: at most the archiver's `--every` after the write."""
     writes: Sequence[Write]
 
     @property
     def position(self) -> str:
-        """The point just before it, as `restore --to` takes it."""
+        """The position just before this unit, in the format accepted by `restore --to`."""
         return layout.position(self.history, self.offset)
 
 

@@ -30,13 +30,13 @@ OVERFLOW = (
     "before its snapshot was complete: either it stopped, or more was written meanwhile than its "
     "client-output-buffer-limit for replicas allows"
 )
-"""Why a server closes the connection in the middle of a snapshot; it gives no reason."""
+"""Likely causes of a disconnect during a snapshot, since the server gives no reason."""
 
 SYNC_SECONDS = 60.0
-"""Longest silence on the link, as a replica's default `repl-timeout`."""
+"""The idle timeout of the connection, matching a replica's default `repl-timeout`."""
 
 QUIET_SECONDS = 15.0
-"""Silence after which a second connection checks the link: masters send PING every 10 s."""
+"""Idle time before the link is checked on a second connection. Masters send PING every 10s."""
 
 RDB_HEAD = 1024
 """Bytes at the start of a snapshot that hold its auxiliary fields."""
@@ -68,7 +68,7 @@ Anew = FullResync
 
 
 def count_keys(info: Mapping[str, str]) -> int:
-    """Return the keys of all databases in INFO."""
+    """Return the total number of keys across all databases in INFO."""
     return replies.key_count(info) or 0
 
 
@@ -147,7 +147,7 @@ class Primary(AbstractContextManager["Primary"]):
             )
 
     def follow(self, history: str, offset: int) -> Continued | FullResync:
-        """Send PSYNC for everything after `offset` of a replication ID; `?`, -1: full resync.
+        """Request the stream after `offset` with PSYNC. Pass `?` and -1 for a full resync.
 
         Raises:
             ArchiveError: `archive.refused`.

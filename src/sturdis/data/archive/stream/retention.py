@@ -1,4 +1,4 @@
-"""Decides which objects no restore point within the retention needs."""
+"""Determine which objects are no longer needed within the retention period."""
 
 from collections.abc import Sequence
 
@@ -13,7 +13,7 @@ def oldest_snapshot_to_keep(chains: Sequence[Chain], until_ms: int) -> tuple[Cha
     ]
     if not begun:
         return None
-    first = begun[-1]  # earlier ones end before it begins
+    first = begun[-1]  # earlier chains end before this one starts
     return first, [place for place in first.snapshots if place.time_ms <= until_ms][-1]
 
 
@@ -22,7 +22,7 @@ needed = oldest_snapshot_to_keep
 
 
 def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tuple[str, ...]:
-    """Return the objects that no restore point from `until_ms` on needs, in the order of removal.
+    """Return the objects not needed to restore from `until_ms` onward, in deletion order.
 
     Records come first: a half-removed snapshot must not look restorable.
 
@@ -52,7 +52,7 @@ def expired(names: Sequence[str], chains: Sequence[Chain], until_ms: int) -> tup
 
 
 def _expired_index(names: Sequence[str], chain: str, offset: int) -> list[str]:
-    """Return the objects of the accident index that end before an offset of a chain."""
+    """Return the deletion index objects that end before the given offset in a chain."""
     parts = {name: start for name in names if (start := layout.parse_index(name))}
     begun = [name for name, start in parts.items() if start <= (chain, offset)]
     return begun[:-1] if begun and parts[begun[-1]][0] == chain else begun

@@ -30,7 +30,7 @@ class Risk(NamedTuple):
 
     @property
     def what(self) -> str:
-        """The headline."""
+        """A one-line summary of the risk."""
         verb = "leaves" if self.is_certain else "may leave"
         return f"replication {verb} a stale {self.filename} on the server"
 
@@ -49,13 +49,13 @@ class Risk(NamedTuple):
 
     @property
     def prevention(self) -> str:
-        """The change after which a replica can attach safely."""
+        """The configuration change that lets a replica attach safely."""
         change = "set repl-diskless-sync to yes, both with CONFIG SET and in redis.conf"
         return change if self.is_certain else f"grant the +config|get permission, and {change}"
 
     @property
     def fix(self) -> str:
-        """The change for a server that has the file already."""
+        """Instructions for fixing a server that already has the stale file."""
         return (
             f"without restarting the server, {self.prevention}. If `CONFIG GET save` is empty, "
             f"also move {self.filename} out of the server's data directory once the backup is "
@@ -68,7 +68,7 @@ class Risk(NamedTuple):
 
 
 def assess_risk(info: Mapping[str, str], config: Mapping[str, str]) -> Risk | None:
-    """Return the risk, if any, given INFO and those `SETTINGS` that the server has shown."""
+    """Assess the risk of a stale snapshot from INFO and the readable config settings."""
     if info.get("aof_enabled") == "1" or config.get("save"):
         return None
     if "yes" in (config.get("repl-diskless-sync"), config.get("rdb-del-sync-files")):

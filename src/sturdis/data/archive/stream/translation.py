@@ -1,6 +1,6 @@
-"""Translates a snapshot and its stream for the embedded server, and tracks what that cannot hold.
+"""Translate a snapshot and stream for the embedded server, tracking unsupported data.
 
-docs/decisions/servers.md#newer-archives.
+See docs/decisions/servers.md#newer-archives.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -33,7 +33,7 @@ _KEEP_FIRST_WORD = frozenset(
         b"BITOP", b"EVAL", b"EVALSHA", b"FUNCTION", b"SCRIPT", b"SELECT", b"XGROUP",
     )
 )  # fmt: skip
-"""Commands whose first argument is no key, or a key that keeps its type."""
+"""Commands whose first argument is either not a key or a key whose type is unchanged."""
 
 
 class Translator:
@@ -55,7 +55,7 @@ class Translator:
         return (*keys, *self._untranslated)
 
     def idempotent_streams(self) -> tuple[str, ...]:
-        """Return the streams that have all their entries, but no longer recognise a duplicate."""
+        """Return the streams that keep their entries but lose their idempotency state."""
         return tuple(map(_shown, sorted(self._idempotent)))
 
     def snapshot(self, data: Data) -> Iterator[bytes]:

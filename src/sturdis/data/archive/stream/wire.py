@@ -39,7 +39,7 @@ class Pending:
         self.first_db = self.db = self._next_db = db
         """The databases that are selected at `start`, and at the end of the last complete unit."""
         self.has_data = False
-        """Whether a complete unit in it changes data."""
+        """Whether any complete unit in the buffer changes data."""
         self.is_awaited = False
         """Whether a client is in WAIT: the last command was REPLCONF GETACK."""
         self._buffer = bytearray()
@@ -48,7 +48,7 @@ class Pending:
         self._at = 0
         self._missing = 0
         self._words: list[bytes] = []
-        """The first two words of the current command, truncated."""
+        """The current command's name and first argument, truncated."""
         self._in_transaction = self._transaction_has_data = False
 
     def __len__(self) -> int:

@@ -1,7 +1,7 @@
-"""Decides whether a loss is restored without asking anybody.
+"""Decides whether lost jobs can be restored automatically.
 
-The invariant: jobs are restored only if a restart or a failover explains why they are gone, and
-only into the server that has lost them. Whatever is unsure is left to a person.
+Jobs are restored only if a restart or failover explains the loss, and only to the server that lost
+them. Uncertain cases are left to an operator.
 """
 
 from collections.abc import Mapping, Sequence
@@ -18,46 +18,46 @@ from sturdis.model.auto_restore import AutoRestore
 from sturdis.text import units
 
 MAX_UNOBSERVED_MS = 5_000
-"""The default of `--max-unobserved`. Jobs that ran in such a period run again."""
+"""Default for `--max-unobserved`. Jobs that ran during this window will run again."""
 
 MAX_AGE_MS = 15 * 60_000
-"""After this long, the server may only have been out of reach, or somebody may have acted."""
+"""Older losses are skipped: the server may have been merely unreachable, or fixed manually."""
 
 MAX_RESTARTS = 2
 RESTARTS_MS = 10 * 60_000
-"""More restarts than that within this time are a crash loop, which the jobs may be causing."""
+"""Time window for detecting a crash loop, which the restored jobs may be causing."""
 
 MAX_OVERLAP_MS = 10 * 60_000
 """How long a platform may run a new server before it stops the old one."""
 
 BACKED_UP_MS = 60_000
-"""Within this time after a restore, the backup may not know yet which jobs it has left out."""
+"""How long the backup may take to reflect which jobs a restore skipped."""
 
 KEYS_OF_IDLE_QUEUE = 6
-"""The most keys that a queue of Bull has while its workers are keeping up."""
+"""Maximum number of keys in a Bull queue that has no backlog."""
 
 EMPTY_AOF_BYTES = 1024
 """An append-only file without keys still has a header."""
 
 MEMORY_PER_BYTE = 2
-"""A job takes at most about this many times as much memory as its line in an export."""
+"""Approximate upper bound on a job's memory usage relative to its exported size."""
 
 FULL_PERCENT = 90
 
 
 class Contents(Struct, frozen=True):
-    """What a sample of a server's keys shows."""
+    """The result of sampling a server's keys."""
 
     has_older_data: bool = True
     """Whether a key may be from before the outage, when the application used another server."""
     has_other_keys: bool = True
-    """Whether a key may belong to anything but a queue of Bull."""
+    """Whether there may be keys that do not belong to a Bull queue."""
     queues: int = 0
     has_restored_jobs: bool = False
 
 
 class ServerFacts(Struct, frozen=True, kw_only=True):
-    """A server process, as INFO describes it."""
+    """Information about a server process, read from INFO."""
 
     run_id: str
     started_ms: int | None
@@ -70,10 +70,10 @@ class ServerFacts(Struct, frozen=True, kw_only=True):
     inherited_offset: int = 0
     """The replication position of the master or snapshot that its data came from, if known."""
     started_empty: bool = False
-    """Whether INFO proves that it began without any key."""
+    """Whether INFO confirms that the server started with no keys."""
     keys: int = 0
     loaded_keys: int | None = None
-    """The keys in the snapshot that it started from; None if it does not say."""
+    """The number of keys loaded from the RDB at startup, or None if not reported."""
     aof_bytes: int = 0
     """The size of its append-only file at the start, or after the last rewrite."""
     aof_current_bytes: int = 0
@@ -85,27 +85,27 @@ class ServerFacts(Struct, frozen=True, kw_only=True):
     contents: Contents = Contents()
 
     def has_started_after(self, time_ms: int) -> bool:
-        """Return whether its uptime shows that it was not running before a time."""
+        """Return whether the server started after the given time, based on its uptime."""
         return self.started_ms is not None and self.started_ms + UPTIME_ERROR_MS > time_ms
 
 
 class Situation(Struct, frozen=True, kw_only=True):
-    """Everything that a decision depends on. It comes from the backup and the server alone."""
+    """The inputs to an auto-restore decision, read from the backup and the server."""
 
     server: ServerFacts
     outages: Sequence[Outage]
-    """The last ones, the oldest first. The newest ended with `server`."""
+    """Recent outages, oldest first. `server` is the process seen after the latest outage."""
     losses: Mapping[Loss, Outage]
-    """The open losses that nobody has declined, each with the outage that caused it."""
+    """Maps each unresolved loss that has not been declined to the outage that caused it."""
     points: Sequence[str] = ()
     """The restore points before the newest outage, even if it lost no unfinished job."""
     records: Sequence[AutoRestore] = ()
-    """What was done for earlier server processes."""
+    """Auto-restore records for earlier server processes."""
     now_ms: int
 
 
 def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
-    """Return the record of a restore that is `started`, or that is `skipped` with a reason."""
+    """Decide whether to restore, and return a `started` or `skipped` record."""
     server = situation.server
     newest_outage = situation.outages[-1]
     losses = situation.losses
@@ -144,7 +144,7 @@ def decide(situation: Situation, max_unobserved_ms: int) -> AutoRestore:
 
 
 def _inherit(record: AutoRestore, previous: AutoRestore, outage: Outage) -> AutoRestore:
-    """Carry over what the restore into the previous server process has left undone."""
+    """Carry over unfinished work from the restore into the previous server process."""
     is_interrupted = previous.state == "started"
     if is_interrupted:
         points = tuple(dict.fromkeys((*record.points, *previous.points)))
@@ -176,7 +176,10 @@ def conclude(record: AutoRestore) -> AutoRestore:
 
 
 def find_cause(server: ServerFacts, outage: Outage) -> Literal["restart", "failover"]:
-    """Return why another process answers. A replica that ran before the outage has taken over."""
+    """Return whether the server process changed because of a restart or a failover.
+
+    It was a failover if the new process was running as a replica before the outage.
+    """
     is_new = server.has_started_after(outage.last_contact.answered_ms)
     return "failover" if server.inherited_id and not is_new else "restart"
 
@@ -191,25 +194,32 @@ def find_state(situation: Situation) -> CameBack:
     is_heir = bool(last.replication_id) and server.inherited_id == last.replication_id
     if "older" in newest or (is_heir and server.inherited_offset < last.offset):
         return "older"
-    # With no loss of its own, it has all data of a process whose restore was not finished.
+    # This outage lost nothing, so the server has all the data of an earlier process whose restore
+    # did not finish.
     if not newest and situation.losses and "" not in states and not server.started_empty:
         is_ours = is_heir or server.contents.has_restored_jobs or "older" in states
         return "older" if is_ours else "empty"
-    # It has all that the old process wrote until the last contact, so a client deleted the jobs.
+    # The server has every write up to the last contact, so a client deleted the jobs.
     if "" in states or (is_heir and not server.loaded_keys):
         return ""
     return "older" if _has_only_idle_bull_queues(server) else "empty"
 
 
 def _has_only_idle_bull_queues(server: ServerFacts) -> bool:
-    """Bull's idle queues have nothing to recognize them by, but also no data to mix with."""
+    """Return whether the server holds nothing but idle Bull queues.
+
+    Such queues cannot identify the server, but have no data to conflict with either.
+    """
     contents = server.contents
     is_small = 0 < (server.loaded_keys or 0) <= KEYS_OF_IDLE_QUEUE * contents.queues
     return is_small and not (contents.has_older_data or contents.has_other_keys)
 
 
 def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> str:
-    """Return why it is too late or too risky to restore, as a clause after "because"."""
+    """Return the reason why it is too late or too risky to restore, or an empty string.
+
+    The reason is worded to follow "because".
+    """
     if now_ms - current_ms > MAX_AGE_MS:
         return f"the backup was last current {units.lasting((now_ms - current_ms) / 1000)} ago"
     restarts = sum(now_ms - time_ms <= RESTARTS_MS for time_ms in restarts_ms)
@@ -219,7 +229,7 @@ def _check_timing(current_ms: int, restarts_ms: Sequence[int], now_ms: int) -> s
 
 
 def deletion_since_start(server: ServerFacts) -> str:
-    """Return what has deleted keys of this process, which may be intended or happen again."""
+    """Describe any flush or eviction since startup, which may be intentional or recur."""
     if server.flushes:
         return "a client has also called FLUSHALL or FLUSHDB"
     if server.evicted_keys:
@@ -239,7 +249,10 @@ def _is_stranger(came_back: CameBack, server: ServerFacts, outage: Outage) -> bo
 
 
 def _find_other_explanation(came_back: CameBack, server: ServerFacts, outage: Outage) -> str:
-    """Return what else than a restart may explain the loss, as a clause after "because"."""
+    """Return a possible cause of the loss other than a restart, or an empty string.
+
+    The cause is worded to follow "because".
+    """
     if not came_back:
         return "a client may have deleted them, or this may be another server"
     if came_back == "empty" and (reason := _doubt_empty_start(server, outage)):
@@ -250,7 +263,7 @@ def _find_other_explanation(came_back: CameBack, server: ServerFacts, outage: Ou
 
 
 def _doubt_empty_start(server: ServerFacts, outage: Outage) -> str:
-    # A deletion that nobody observed is in the part of the file that was appended.
+    # An unobserved deletion would be in the incremental part of the AOF.
     is_unobserved = outage.last_contact.unobserved_ms > 0
     aof_bytes = max(server.aof_bytes, server.aof_current_bytes if is_unobserved else 0)
     if server.loaded_keys or aof_bytes > EMPTY_AOF_BYTES:
@@ -264,14 +277,14 @@ def _doubt_empty_start(server: ServerFacts, outage: Outage) -> str:
 
 
 def later_deletion(outage: Outage, newest_job_ms: int) -> str:
-    """Return why a restart cannot have lost the jobs; empty if it can."""
+    """Return the reason why the restart cannot explain the loss, or an empty string."""
     if newest_job_ms > outage.answered_ms + CLOCK_ERROR_MS:
         return "some of them were added after the restart, so a client has deleted them"
     return ""
 
 
 def lack_of_memory(server: ServerFacts, file_bytes: int) -> str:
-    """Return why the jobs of an export file do not fit; empty if they do."""
+    """Return a message if the exported jobs will not fit in memory, or an empty string."""
     needed = MEMORY_PER_BYTE * file_bytes
     if (
         not server.maxmemory

@@ -1,4 +1,4 @@
-"""Splits the file of a loss, so that the jobs which workers are waiting for are restored first."""
+"""Splits an export of lost jobs so that unfinished jobs can be restored first."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,22 +18,22 @@ from sturdis.model.bullmq.queues import FINISHED, Queue
 
 
 class Split(Struct):
-    """The files to restore, and what was learned while they were written."""
+    """The two parts of a split export file, with their job counts."""
 
     urgent: Path
     """Settings, schedulers, unfinished jobs and flows."""
     history: Path
     """The other completed and failed jobs."""
     jobs: int = 0
-    """The jobs in both files."""
+    """The total number of jobs in both files."""
     withheld: int = 0
-    """The unfinished jobs that are in neither, since they may have run."""
+    """The number of unfinished jobs left out because they may have already run."""
     newest_ms: int = 0
     """When the newest lost job was added."""
 
 
 def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
-    """Write the two files next to `source`.
+    """Split `source` into an urgent file and a history file in the same directory.
 
     Raises:
         OutputError: `output.file`.
@@ -67,7 +67,7 @@ def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
                     urgent.write(content)
                     result.jobs += 1
             elif isinstance(line, QueueLine):
-                # New jobs must not take the IDs of those that are restored later.
+                # Keep new jobs from reusing the IDs of jobs that are yet to be restored.
                 last_id = max(line.last_id, last_ids.get(queue_of(line), 0))
                 urgent.write(export_format.encode(replace(line, last_id=last_id)))
                 history.write(export_format.encode(_strip_settings(line)))
@@ -77,10 +77,13 @@ def split(source: Path, doubts: jobs.Doubts, *, with_unfinished: bool) -> Split:
 
 
 def _counts_as_lost(job: JobLine) -> bool:
-    """Count as the list of losses does, where a scheduler stands for all of its jobs."""
+    """Return whether a job counts as lost, excluding finished and scheduler-created jobs.
+
+    This matches the list of losses, which counts the scheduler instead of its jobs.
+    """
     return job.state not in (*FINISHED, ORPHANED) and not job.id.startswith("repeat:")
 
 
 def _strip_settings(line: QueueLine) -> QueueLine:
-    """Keep only a version: a paused queue requires one, though finished jobs do not need it."""
+    """Strip the queue's settings, keeping only the version that a paused queue requires."""
     return replace(line, settings={}, is_paused=False, major=line.major or PAUSE_WITH_LIST)

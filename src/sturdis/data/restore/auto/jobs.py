@@ -1,4 +1,4 @@
-"""Decides for each lost job whether it may have run, in which case a person must restore it."""
+"""Identifies lost jobs that may have already run, and so need a manual restore."""
 
 from collections.abc import Callable, Iterable
 
@@ -22,7 +22,7 @@ WORKER_CLOCK_ERROR_MS = 2_000
 
 
 class Doubts(Struct, frozen=True):
-    """Where lost jobs may have run without the backup seeing it."""
+    """Conditions under which lost jobs may have run without the backup recording it."""
 
     until_ms: int = 0
     """The end of an unobserved period that was longer than allowed; 0 if there was none."""
@@ -31,7 +31,7 @@ class Doubts(Struct, frozen=True):
 
 
 def may_have_run(job: JobLine, doubts: Doubts, *, is_paused: bool) -> bool:
-    """Return whether a worker can have taken a job, apart from what its flow did."""
+    """Return whether a worker may have picked up a job, ignoring the rest of its flow."""
     if job.state in (*FINISHED, ORPHANED, "waiting-children"):
         return False
     if job.is_untraced and doubts.had_data:

@@ -1,4 +1,4 @@
-"""Polls the server, and keeps the timeline in the backup for the next backup process."""
+"""Polls the server, and saves its restart history for the next backup process."""
 
 import dataclasses
 from collections.abc import Callable
@@ -20,16 +20,16 @@ from sturdis.errors import SturdisError, suppress_codes
 POLL_SECONDS = 2.0
 
 SUSPENDED_MS = 5_000
-"""A pause between two polls that is longer than this was not planned."""
+"""A longer gap between polls means that this process was suspended or stalled."""
 
 SAVE_MS = 60_000
-"""The interval for storing a timeline in which nothing has happened."""
+"""How often to save the timeline when nothing has changed."""
 
 SAVE_CHECK_SECONDS = 0.25
 
 
 class Observer:
-    """Follows the restarts of a server. Other threads may read its attributes.
+    """Tracks server restarts. Other threads may read its attributes.
 
     Args:
         server: The server that is backed up.
@@ -45,13 +45,13 @@ class Observer:
         self.facts: decision.ServerFacts | None = None
         """The server process at the last poll; None if it did not answer."""
         self.is_attached = False
-        """Whether this process writes the backup. Until then, it may be waiting for another."""
+        """Whether this process is writing the backup, rather than waiting to take over."""
         self._on_new_process = on_new_process
         self._store = open_store(address)
         self._link: Link | None = None
         last_write_ms = find_last_write_ms(address)
         self.is_current = not last_write_ms
-        """Whether the backup is keeping up. A new one has nothing that could be stale."""
+        """Whether the backup is up to date. A new backup always counts as up to date."""
         stored = restores.load_timeline(self._store) if last_write_ms else None
         self.timeline = timeline.resume(stored, last_write_ms, clock.now_ms())
 
@@ -64,7 +64,7 @@ class Observer:
         self._disconnect()
 
     def poll(self) -> None:
-        """Ask the server who it is."""
+        """Query the server's identity, and update the timeline."""
         is_current = self.is_current
         try:
             if self._link is None:
@@ -86,14 +86,14 @@ class Observer:
             self._on_new_process()
 
     def keep_saving(self, stop: Event) -> None:
-        """Store the timeline until `stop` is set. A slow bucket must not delay the polls."""
+        """Save the timeline until stopped. Runs separately so slow storage cannot delay polls."""
         saved = Timeline()
         is_last = False
         while not is_last:
             is_last = stop.wait(SAVE_CHECK_SECONDS)
             current = self.timeline
             if self.is_attached and (is_last or _is_outdated(saved, current)):
-                # The backup process reports a failing store, and an old record only adds doubt.
+                # Storage errors are reported elsewhere, and a stale timeline errs on the safe side.
                 with suppress(SturdisError):
                     restores.save_timeline(self._store, current)
                 saved = current
@@ -113,7 +113,7 @@ def _is_outdated(saved: Timeline, current: Timeline) -> bool:
 
 
 def find_last_write_ms(address: str) -> int:
-    """Return when a backup last stored something; 0 if it is new."""
+    """Return the time of the backup's last write, or 0 if the backup is new."""
     with suppress_codes("archive.none"):
         return open_backup(address).last_stored_ms()
     return 0

@@ -1,4 +1,4 @@
-"""Restores the losses of one restart into the live server, without pausing or asking."""
+"""Restores jobs lost in a restart to the live server, without pausing or prompting."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -34,7 +34,7 @@ PROGRESS_MS = 5_000
 
 
 class Progress(Struct, frozen=True):
-    """Notice of how far a long restore has come. Both counts include finished jobs."""
+    """Progress of a long-running restore. Both counts include finished jobs."""
 
     restored: int
     total: int
@@ -42,14 +42,14 @@ class Progress(Struct, frozen=True):
 
 
 class Restoring:
-    """One automatic restore. Repeating it restores no job twice, even at the same time.
+    """A single automatic restore. Repeated or concurrent runs never duplicate jobs.
 
     Args:
-        backup: Has the jobs.
-        request: The backup's address, and the binary for its temporary Redis server.
-        server: The server that lacks them.
-        checkpoint: Called between two steps; raises to cancel.
-        report: Called every few seconds.
+        backup: The backup to restore from.
+        request: The backup's address, and the binary for the temporary Redis server.
+        server: The server to restore to.
+        checkpoint: Called between steps. Can cancel the restore by raising an exception.
+        report: Called with progress every few seconds.
     """
 
     def __init__(
@@ -63,14 +63,14 @@ class Restoring:
         self._backup = backup
         self._request = replace(request, options=OPTIONS, sentinels=server.sentinels)
         self._source = source_of(backup, request.store)
-        # Replication mode backs up every database, whichever the address names.
+        # Replication mode backs up all databases, regardless of the one in the URL.
         self._server = server.without_db() if backup.kind == "stream" else server
         self._checkpoint = checkpoint
         self._report = report
         self._reported_ms = clock.now_ms()
 
     def run(self, losses: Sequence[Loss], started: AutoRestore, outage: Outage) -> AutoRestore:
-        """Restore the losses and the other `points` of a record, and return the result.
+        """Restore the given losses and the record's other restore points, and return the result.
 
         Raises:
             SturdisError: As for a restore of queues.
@@ -94,7 +94,7 @@ class Restoring:
                 before = record.jobs + record.finished
                 record = self._write(link, split.urgent, record, before + split.jobs)
                 note_restored(link, found.outcomes)
-                for outcome in found.outcomes:  # or they would keep the loss open
+                for outcome in found.outcomes:  # otherwise the loss stays unresolved
                     history.note_replaced(link, outcome.queue, outcome.added_again)
                 record = replace(
                     record,
@@ -120,7 +120,7 @@ class Restoring:
     def _build_requests(
         self, losses: Sequence[Loss], started: AutoRestore
     ) -> Iterator[tuple[Request, bool]]:
-        """Yield a request for each restore point, and whether its loss is open."""
+        """Yield a request for each restore point, and whether its loss is still unresolved."""
         request = replace(self._request, started_empty=started.started_empty)
         # The newest first: restored jobs go to the front, so the oldest then run first.
         by_point = {loss.point: loss for loss in sorted(losses, key=lambda loss: -loss.time_ms)}
@@ -160,7 +160,7 @@ class Restoring:
 
 
 def _read_facts(link: Link, started: AutoRestore) -> ServerFacts:
-    """Return the facts of the server, unless it is no longer the process that is restored."""
+    """Read the server's process info, and raise an error if it has restarted again."""
     facts = live.facts(link, with_flushes=True)
     if facts is None or facts.run_id != started.run_id:
         raise TargetError(
@@ -183,5 +183,5 @@ def _find_obstacle(server: ServerFacts, outage: Outage, split: files.Split) -> s
 
 
 def request(address: str, program: str | None) -> Request:
-    """Return the request that `Restoring` takes."""
+    """Build the base request for an automatic restore."""
     return Request(address, (), Latest(), server=program)

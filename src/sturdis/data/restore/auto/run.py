@@ -1,4 +1,4 @@
-"""Restores what a restart or failover has lost, once the running backup has recorded it."""
+"""Restores jobs lost in a restart or failover, once the backup has detected the loss."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -29,7 +29,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 TAKE_OVER_MS = 60_000
-"""After this long, a process continues the restore that another one has started."""
+"""How long to wait before taking over a restore that another process started."""
 
 MAX_ATTEMPTS = 3
 
@@ -37,7 +37,7 @@ STOP_SECONDS = 5.0
 
 REPORT_MS = 2_000
 KEYS_PER_MS = 2
-"""The backup needs about this long to report a loss. Searching earlier would double its work."""
+"""Used to estimate when the backup will report a loss. Searching sooner duplicates its work."""
 
 RESTART_KINDS = ("restart", "rollback")
 
@@ -89,17 +89,17 @@ class AutoRestorer:
         self._observer = Observer(server, address, self._wake.set)
         self._synced_ms = 0
         self._synced_run_ids: tuple[str, ...] = ()
-        """The server process that the backup has attached to or exported, and since when."""
+        """Run IDs of the server processes that were most recently replicated or exported."""
         self._reported_ms = 0
         """When the backup last reported a loss. A restore follows that report in the log."""
         self._settled = ""
-        """The run ID of the last server process that needs nothing more."""
+        """The run ID of the last server process that was fully handled."""
         self._claimed = ""
         self._failures = 0
         self.is_restoring = False
 
     def hear(self, notice: object) -> None:
-        """Take a notice of the backup process; any thread may call this."""
+        """Handle a notification from the backup process. May be called from any thread."""
         if isinstance(notice, notices.Interrupted):
             self._observer.is_current = False
         elif isinstance(notice, notices.Followed | notices.Recovered | Exported):
@@ -168,7 +168,7 @@ class AutoRestorer:
             self._settled = run_id
 
     def _may_know_better(self, record: AutoRestore, outage: Outage) -> bool:
-        """Return whether another process has skipped an outage that this one has watched."""
+        """Return whether another process skipped an outage that this process observed directly."""
         return record.state == "skipped" and self._began_ms < outage.last_contact.current_ms
 
     def _has_backup_caught_up(self, outage: Outage) -> bool:
@@ -183,7 +183,7 @@ class AutoRestorer:
     def _find_losses(
         self, backup: Backup, server: ServerFacts, records: Sequence[AutoRestore]
     ) -> dict[Loss, Outage]:
-        """Return the open losses of the known outages, unless they were left to a person."""
+        """Return unresolved losses from known outages, except those needing manual action."""
         declined = {loss for record in records if record.needs_person for loss in record.losses}
         losses = {}
         for loss in backup.status(None, use="routine").losses:
@@ -191,7 +191,7 @@ class AutoRestorer:
             if outage is None or loss.kind not in RESTART_KINDS or loss.short_id in declined:
                 continue
             is_newest = outage.run_id == server.run_id
-            # An old loss that nobody has closed must not keep newer ones from being restored.
+            # An old unresolved loss must not block the restore of newer ones.
             if (
                 not is_newest
                 and clock.now_ms() - outage.last_contact.current_ms > decision.MAX_AGE_MS
@@ -294,6 +294,6 @@ class AutoRestorer:
     def _finish(self, backup: Backup, record: AutoRestore) -> None:
         self._settled = record.run_id
         record = replace(record, time_ms=clock.now_ms())
-        with suppress(SturdisError):  # the backup process reports a failing store
+        with suppress(SturdisError):  # the backup process reports storage errors
             restores.update(backup.store, record)
         self._report(record)

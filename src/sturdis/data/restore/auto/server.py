@@ -1,4 +1,4 @@
-"""Reads from the server what an automatic restore depends on."""
+"""Reads the server state needed for an automatic restore."""
 
 from collections.abc import Mapping, Sequence
 
@@ -20,20 +20,20 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.facts import Unseen
 
 ANY_QUEUE = Queue("bull", "sturdis")
-"""Stands in for the queues of a server that has none yet."""
+"""Used for the permission check when the server has no queues yet."""
 
 
 PERMISSIONS = (
     "+eval +evalsha +del +expire +hdel +hset +hsetnx +linsert +lpush +lrem +lset +persist +pexpire "
     "+rename +renamenx +rpush +sadd +set +srem +zadd +zrem"
 )
-"""What a restore needs in addition to the permissions of a backup."""
+"""The ACL permissions that a restore needs in addition to those for backups."""
 
 SAMPLED_KEYS = 1_000
 
 
 def facts(link: Link, *, with_flushes: bool = False) -> ServerFacts | None:
-    """Return what INFO says about a server process; None if that does not identify it."""
+    """Read details of the server process from INFO, or return None if it has no run ID."""
     info = client.info(link)
     if isinstance(info, Unseen) or not info.get("run_id"):
         return None
@@ -74,7 +74,7 @@ def is_loading(server: Reached) -> bool:
 
 
 def is_running(server: Reached, run_id: str) -> bool:
-    """Return whether a server process still answers."""
+    """Return whether the server process with this run ID is still responding."""
     try:
         with server.link() as link:
             process = facts(link)
@@ -84,7 +84,7 @@ def is_running(server: Reached, run_id: str) -> bool:
 
 
 def sample_contents(link: Link, outage: Outage) -> Contents:
-    """Look for data that the application cannot have written since an outage began."""
+    """Sample the server's keys for data that predates an outage."""
     since_ms = outage.last_contact.answered_ms - rollbacks.UPTIME_ERROR_MS
     has_older_data = False
     try:
@@ -124,7 +124,7 @@ def _has_older_job(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
 
 
 def _has_older_key(link: Link, keys: Sequence[bytes], time_ms: int) -> bool:
-    """Return whether a key was last used before a time, or the server does not say when."""
+    """Return whether any key has been idle since before `time_ms`, or has no idle time."""
     idle_times = link.call_all([("OBJECT", "IDLETIME", key) for key in keys])
     age_seconds = (clock.now_ms() - time_ms) / 1000
     existing = (seconds for seconds in idle_times if seconds is not None)

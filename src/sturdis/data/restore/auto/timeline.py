@@ -1,4 +1,4 @@
-"""Turns polls of a server into a record of its restarts, and of the time that nobody observed.
+"""Builds a history of server restarts and unmonitored periods from poll results.
 
 A server that does not answer a poll counts as stopped. Time is unobserved if the server answers
 while the backup is behind, or if no backup process is polling.
@@ -11,12 +11,12 @@ from sturdis.data.restore.auto.decision import MAX_RESTARTS, ServerFacts
 
 
 def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline:
-    """Return the timeline with which a backup process begins.
+    """Return the initial timeline for a new backup process.
 
     Args:
-        stored: What an earlier process has stored, if any has.
-        last_write_ms: When the backup last stored data; 0 if it is new.
-        now_ms: The present.
+        stored: The timeline saved by an earlier process, if any.
+        last_write_ms: When the backup last stored data, or 0 if it is new.
+        now_ms: The current time.
     """
     if not last_write_ms:
         return Timeline(polled_ms=now_ms)
@@ -31,7 +31,7 @@ def resume(stored: Timeline | None, last_write_ms: int, now_ms: int) -> Timeline
 
 def skip_to(timeline: Timeline, now_ms: int) -> Timeline:
     """Record that no backup process has run since the last poll."""
-    # If the clock of another machine was ahead, its error must not shorten the period.
+    # Clock skew between machines must not shorten the period.
     unobserved_ms = timeline.contact.unobserved_ms + abs(now_ms - timeline.polled_ms)
     contact = replace(timeline.contact, unobserved_ms=unobserved_ms)
     return replace(timeline, contact=contact, polled_ms=now_ms)
@@ -40,7 +40,11 @@ def skip_to(timeline: Timeline, now_ms: int) -> Timeline:
 def record_poll(
     timeline: Timeline, now_ms: int, server: ServerFacts | None, *, is_current: bool
 ) -> Timeline:
-    """Record a poll. `server` is None if it did not answer, and `is_current` is of the backup."""
+    """Add a poll result to the timeline.
+
+    `server` is None if the server did not respond. `is_current` indicates whether the backup is up
+    to date.
+    """
     if server is None:
         return replace(timeline, polled_ms=now_ms)
     last = timeline.contact
@@ -71,6 +75,6 @@ def _is_another_process(server: ServerFacts, last: Contact) -> bool:
 
 
 def find_outage(timeline: Timeline, noticed_ms: int) -> Outage | None:
-    """Return the outage after which the backup noticed a loss; None if it is older than all."""
+    """Return the last outage before a loss was detected, or None if there is none."""
     earlier = [outage for outage in timeline.outages if outage.last_contact.current_ms < noticed_ms]
     return earlier[-1] if earlier else None

@@ -1,7 +1,7 @@
-"""Chooses the accident that `--to latest` or `--to before:KIND` means in a restore of queues.
+"""Resolves `--to latest` or `--to before:KIND` to a data loss event for a queue restore.
 
-An accident is a bulk deletion of jobs in the archived replication stream, or a restart that lost
-data. A chain is a snapshot and the unbroken stream after it.
+The event is either a bulk deletion in the replication stream or a restart that lost data. A chain
+is a snapshot plus the continuous stream after it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -40,20 +40,20 @@ class Restart(Event):
 
 
 def is_one_accident(first: Event, other: Event) -> bool:
-    """Return whether two events are one command or script that has hit several queues."""
+    """Return whether two events come from one operation that affected several queues."""
     is_elsewhere = (first.db, first.base) != (other.db, other.base)
     is_near = abs(other.time_ms - first.time_ms) <= BATCH_GAP_MS
     return first.kind == other.kind and is_elsewhere and is_near
 
 
 class Chooser:
-    """Searches the archive for the accidents that may have affected some queues.
+    """Searches the backup for bulk deletions that may have affected the given queues.
 
     Args:
-        address: The store's address.
-        scope: The queues.
-        server: The program for the scratch server.
-        tell: Called with the progress.
+        address: The backup location.
+        scope: The queues to search for.
+        server: The binary for the temporary server.
+        tell: Called with progress updates.
     """
 
     def __init__(self, address: str, scope: Scope, server: str | None, tell: Tell) -> None:
@@ -63,7 +63,7 @@ class Chooser:
         self._damaged: list[Gap] = []
 
     def choose(self, wanted: Latest | BeforeFlush | BeforeAccident) -> tuple[Event, list[Event]]:
-        """Return the accident that `wanted` means, and earlier matching flushes and restarts.
+        """Return the requested deletion, along with earlier matching flushes and restarts.
 
         Raises:
             SturdisError: As for `points.resolve`.

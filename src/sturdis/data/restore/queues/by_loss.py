@@ -1,4 +1,4 @@
-"""Turns the losses that `--loss` selects into requests for a restore of queues."""
+"""Builds queue restore requests for the losses selected with `--loss`."""
 
 from collections.abc import Sequence
 
@@ -43,7 +43,7 @@ def selected(status: Status, typed: Sequence[str]) -> list[Loss]:
 
 
 def request_for(loss: Loss, request: Request) -> Request:
-    """Return a request for exactly one loss. The store and the options are those of `request`."""
+    """Return a copy of `request` that restores only the given loss."""
     wanted = plan.parse_moment(loss.point)
     if evictions.is_eviction(loss):
         return replace(request, queues=(), wanted=wanted, eviction=evictions.period(loss))

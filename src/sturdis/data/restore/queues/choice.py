@@ -1,7 +1,7 @@
-"""Chooses the accidents in a store of exports that a restore undoes.
+"""Selects which bulk deletions to restore from a backup in export mode.
 
-An accident is a deletion of jobs, such as a flush or a drain. The journal logs job changes between
-two exports. "Earlier releases" are those of Sturdis, which did not store accidents.
+Bulk deletions include flushes and drains. The change log records job changes between exports.
+Legacy exports come from older versions of Sturdis, which did not record deletions.
 """
 
 from collections.abc import Iterator, Sequence
@@ -39,33 +39,33 @@ from sturdis.model.bullmq.queues import Queue, unfinished
 from sturdis.model.commands import PLAIN
 
 DRAINING = ("drain", "clean")
-"""Accidents that leave the queue's counters and events intact, unlike a flush."""
+"""Deletion kinds that leave the queue's counters and events intact, unlike a flush."""
 
 SEARCHED_EXPORTS, SEARCHED_BYTES = 120, 64 << 20
-"""Limits of the search for unrecorded accidents when the user gives no time."""
+"""Limits on the search for unrecorded deletions when no time is specified."""
 
 
 class Choice(Struct, frozen=True):
-    """The files to restore from, newest first, and the accidents that are not undone."""
+    """The files to restore from, newest first, and the deletions that are not restored."""
 
     parts: Sequence[Part]
     others: Sequence[OtherAccident] = ()
     since_ms: int | None = None
-    """The time that the user has named."""
+    """The time specified by the user."""
 
 
 class Chooser:
-    """Finds the accidents of some queues in a store of exports; no names mean all queues.
+    """Finds bulk deletions in a backup in export mode.
 
     Every method raises `ArchiveError`: `archive.moment`, `archive.damaged`, `archive.store`;
     and `UsageError` if several databases would be merged.
 
     Args:
-        store: The exports.
-        link: The server that is restored into.
-        names: The queues.
-        scratch: Gets the accidents that the store has not recorded.
-        sentinels: Those through which the server was reached.
+        store: The backup location.
+        link: A connection to the server to restore to.
+        names: The queues to search for, or empty for all queues.
+        scratch: Temporary storage for deletions that the backup has not recorded.
+        sentinels: The Sentinels used to locate the server, if any.
     """
 
     def __init__(
@@ -83,10 +83,10 @@ class Chooser:
         self._sentinels = sentinels
         self.listing = storage.openable(store, require_listing(store))
         self._unsearched_ms = 0
-        """The time before which exports of earlier releases were not compared."""
+        """Legacy exports older than this time were not searched."""
 
     def choose(self, wanted: plan.Wanted, *, only: bool = False) -> Choice:
-        """Choose all accidents after a time, or the one that `latest` or `before:` means."""
+        """Select all deletions after a time, or the one matching `latest` or `before:KIND`."""
         if isinstance(wanted, plan.AtOffset) and not wanted.history:
             wanted = plan.number_as_point(wanted.offset, is_held=False, times_ms=range(0))
         if isinstance(wanted, plan.AtOffset | plan.UpTo):
@@ -111,18 +111,18 @@ class Chooser:
         return _choice(Selection(evictions))
 
     def part_of(self, loss: Loss) -> Part:
-        """Return the file of an open loss, with the queues that are still missing."""
+        """Return the export file for an unresolved loss, limited to the queues still missing."""
         for accident in self._candidates(loss.export_ms, is_searching=False):
             if accident.time_ms == loss.export_ms and (part := accident.part):
                 missing = [state for state in part.queues if state.name in loss.queues]
                 return replace(part, queues=missing)
-        return Part(storage.record_of(self._store, loss), ())  # it is of another database
+        return Part(storage.record_of(self._store, loss), ())  # the loss is in another database
 
     def last_before(self, time_ms: int) -> int | None:
         """Return the start time of the last export complete at `time_ms`; None if none was."""
         for begun in reversed([begun for begun in self.listing.times if begun <= time_ms]):
-            # An export that was still running may lack the deleted jobs. Use it only if it is
-            # named.
+            # An export that was still running may be missing the deleted jobs, so use it only if it
+            # was explicitly requested.
             for record in storage.newest_first(self._store, [begun]):
                 if begun == time_ms or begun + record.took_ms <= time_ms:
                     return begun
@@ -144,7 +144,7 @@ class Chooser:
         return later
 
     def _single(self, kind: str) -> Selection:
-        # Earlier releases recorded only deleted queues, and a search for the rest takes long.
+        # Older versions recorded only deleted queues, and searching for other deletions is slow.
         is_searching = kind in (*DRAINING, "del")
         candidates = self._candidates(None, is_searching=is_searching)
         has_open = any(accident.is_open for accident in selection.fitting(candidates, kind))
@@ -167,7 +167,7 @@ class Chooser:
 
     @property
     def is_journaled(self) -> bool:
-        """Whether a journal follows the newest export."""
+        """Whether the newest export is followed by a change log."""
         return self._newest.is_journaled
 
     @cached_property
@@ -193,19 +193,19 @@ class Chooser:
         return not self._names or any(queue.base == name.base for name in self._names)
 
     def _matching(self, record: Record) -> list[QueueState]:
-        """Return the chosen queues of a record, in the databases that are restored."""
+        """Return the record's queues that match the requested names and databases."""
         chosen = (state for state in record.queues if self._is_chosen(state.name))
         return [state for state in chosen if self._pairing.restores(state.db)]
 
     @cached_property
     def _recent(self) -> Findings:
-        """The accidents since the newest export."""
+        """The deletions detected since the newest export."""
         with Masters(self._link) as masters:
             server = live.Paired(masters, self._pairing)
             return accidents.until_now(self._store, self._newest, server, into=self._scratch)
 
     def _candidates(self, since_ms: int | None, *, is_searching: bool = True) -> list[Candidate]:
-        """Return the accidents since `since_ms`, or the recent ones if None, oldest first."""
+        """Return deletions since `since_ms`, or recent ones if it is None, oldest first."""
         newest = self._newest
         settled = self._recent.settle(newest.losses, newest.losses)
         losses = {loss.export_ms: loss for loss in settled if self.listing.holds(loss)}
@@ -243,12 +243,12 @@ class Chooser:
         return self._candidate(part, loss, accident.kind, accident.base_ms, accident.noticed_ms)
 
     def _of_earlier_release(self, loss: Loss) -> Candidate:
-        """Build a candidate from an earlier release's loss, which kept the preceding export."""
+        """Build a candidate from a legacy loss record, which refers to the preceding export."""
         record = storage.read_record(self._store, loss.export_ms)
         hit = set(loss.queues)
         places = {(state.db, state.master) for state in record.queues if state.name in hit}
         for state in record.queues if loss.is_major else ():
-            # That release could not detect a flush in an empty queue, or in a refilled Bull queue.
+            # Older versions could not detect a flush of an empty queue or a refilled Bull queue.
             if (state.db, state.master) in places and not (
                 state.jobs and state.progress.last_event
             ):
@@ -286,7 +286,7 @@ class Chooser:
         )  # fmt: skip
 
     def _between_earlier_exports(self, since_ms: int | None, known: set[int]) -> list[Candidate]:
-        """Find accidents by comparing exports of earlier releases, which stored none."""
+        """Detect deletions by comparing legacy exports, which did not record them."""
         until_ms = self._newest.compared_since_ms or self._newest.time_ms
         times = [
             time_ms for time_ms in self.listing.times if (since_ms or 0) <= time_ms <= until_ms
@@ -341,7 +341,7 @@ def _choice(selected: Selection, since_ms: int | None = None) -> Choice:
 
 
 def require_listing(store: Store) -> Listing:
-    """List the store, and raise `archive.moment` if it has no export."""
+    """List the backup's contents, and raise `archive.moment` if there are no exports."""
     listing = storage.listing(store)
     if not listing.times:
         raise _not_in_store(
@@ -351,7 +351,7 @@ def require_listing(store: Store) -> Listing:
 
 
 def stored_queues(store: Store) -> Iterator[set[Queue]]:
-    """Yield the queue names in each export and its losses, newest first, and in the journal."""
+    """Yield queue names from each export (newest first), its losses and the change log."""
     listing = storage.openable(store, require_listing(store))
     for number, record in enumerate(storage.newest_first(store, listing.times)):
         names = {state.name for state in record.queues}

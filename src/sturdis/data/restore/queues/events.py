@@ -1,4 +1,4 @@
-"""Reads from a queue's events stream what became of its jobs after an export."""
+"""Reads a queue's event stream to determine what happened to jobs after an export."""
 
 from msgspec import Struct
 
@@ -27,7 +27,7 @@ class LastEvent(Struct, frozen=True):
 
 
 class Evidence(Struct, frozen=True):
-    """How much a queue's events stream shows of the time since the export."""
+    """How completely a queue's event stream covers the time since the export."""
 
     is_complete: bool
     was_cleaned: bool
@@ -77,7 +77,7 @@ class Events:
         self.was_deleted = retention.was_deleted(exported.progress, now)
         self._was_cleaned = False
         folded = []
-        # A new queue reuses ids, and only the `added` events tell its jobs from the exported ones.
+        # A recreated queue reuses IDs, so only `added` events distinguish new jobs from old ones.
         if now.last_event and (now.is_untrimmed or not self.was_deleted):
             later = streams.read(link, queue, exported.before.last_event, now.last_event)
             folded = changes.fold(map(self._note_clean, later))

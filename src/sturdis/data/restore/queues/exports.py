@@ -1,7 +1,8 @@
-"""Finds the lost jobs in a store of exports, and writes those to restore to an export file.
+"""Finds lost jobs in a backup in export mode, and writes them to a file for restoring.
 
-They come from an accident's file, or from an export if an earlier release found the loss. Jobs that
-the live server has again are left out. See docs/backup-reference.md#exports.
+Jobs are read from the file saved for a bulk deletion, or from a full export if an older version of
+Sturdis detected the loss. Jobs that are already back on the server are skipped. See
+docs/backup-reference.md#exports.
 """
 
 import shutil
@@ -51,20 +52,20 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 SCHEMA = "CREATE TABLE verdicts (at INTEGER PRIMARY KEY, verdict TEXT);"
-"""The verdict on each job that is not simply restored, by the job's offset in the file."""
+"""Stores the status of jobs that need special handling, keyed by file offset."""
 
 
 class Part(Struct, frozen=True):
-    """A stored accident or export, and the queues to restore from it."""
+    """A saved deletion or export, and the queues to restore from it."""
 
     record: Record
     queues: Sequence[QueueState]
     following: Record | None = None
-    """The export after this one; None for an accident. Jobs that it still has were not lost."""
+    """The next export, or None for a saved deletion. Jobs that appear in it were not lost."""
     store: Store | None = None
-    """The temporary store with the file, if the backup has not recorded the accident yet."""
+    """Temporary storage for the file, if the backup has not recorded the deletion yet."""
     is_named: bool = False
-    """Whether the user named it. Then jobs that vanished unexplained are restored too."""
+    """Whether the user selected this part, which also restores jobs missing for no known reason."""
     undone: frozenset[Queue] = frozenset()
     """The queues into which these jobs were restored before."""
 
@@ -82,7 +83,7 @@ class Part(Struct, frozen=True):
 
 
 class SeenJobs:
-    """The jobs of newer exports, on disk."""
+    """A disk-backed set of the jobs seen in newer exports."""
 
     SCHEMA = "CREATE TABLE seen (job BLOB PRIMARY KEY) WITHOUT ROWID;"
 
@@ -110,16 +111,16 @@ class SeenJobs:
 
 
 def destination(link: Link, queue: Queue) -> Queue:
-    """Return the queue to restore into: in its own database, unless the target names one."""
+    """Return the queue to restore to, in its original database unless the URL sets one."""
     return queue if link.address.named_db is None else Queue(queue.prefix, queue.name)
 
 
 def find(
     store: Store, parts: Sequence[Part], link: Link, path: Path, options: Options
 ) -> list[Outcome]:
-    """Write the jobs that the server lacks and has not run to a new file. Only reads.
+    """Write missing jobs that have not run to a new file, without modifying the server.
 
-    The newest part comes first, and decides about a job that several have.
+    Parts are ordered newest first, and the newest takes precedence if a job is in several.
 
     Raises:
         ArchiveError: `archive.damaged`; `archive.store`.
@@ -141,7 +142,7 @@ def find(
             except ArchiveError as error:
                 if is_needed or error.code != "archive.damaged":
                     raise
-                continue  # `verify` reports it, and the jobs of the other exports must return
+                continue  # `verify` reports the damage, and other exports can still be restored
             with spill(SCHEMA) as database:
                 comparison = _Comparison(
                     masters, database, part, options, newer=newer, outcomes=outcomes
@@ -159,7 +160,7 @@ def find(
 
 
 def save(source: Path, path: Path) -> None:
-    """Copy a file that `find` has written to a new one, which only its user can read.
+    """Copy the output of `find` to a new file that only its owner can read.
 
     Raises:
         OutputError: `output.file`.
@@ -184,7 +185,7 @@ def _fetch(store: Store, record: Record, folder: Path) -> Path:
 def _remember(seen: SeenJobs, path: Path, names: set[Queue] | None = None) -> None:
     for _offset, line in restore_file.lines(path):
         if isinstance(line, JobLine) and line.state == ORPHANED:
-            continue  # orphaned by an accident: only an older export has its state
+            continue  # orphaned by a deletion, so only an older export has its state
         if isinstance(line, JobLine | SchedulerLine) and (names is None or queue_of(line) in names):
             seen.add(line)
 
@@ -223,19 +224,18 @@ class _Comparison:
         self._next_jobs: dict[tuple[Queue, str], bool] = {}
         """Whether the next job of a scheduler is needed to make it fire again."""
         self._live_schedulers: set[tuple[Queue, bytes]] = set()
-        """The prefixes of the job IDs of those saved schedulers that the server has."""
+        """Job ID prefixes of the exported schedulers that still exist on the server."""
         self._left_out: dict[Queue, tuple[str | None, str]] = {}
-        """Per queue, the last job omitted from its list, and the id ahead of that job.
+        """For each queue, the last job omitted from its list and that job's predecessor.
 
-        The job behind the omitted one inherits that id as its place.
-        """
+        The next job in the list inherits that predecessor."""
         self._by_priority: set[Queue] = set()
         """Queues whose waiting jobs have priorities, as in BullMQ 3."""
         self._held_back: list[JobLine] = []
         self._file = ""
 
     def write(self, source: Path, path: Path) -> None:
-        # In this order: a job that is gone first cannot run after its events were read.
+        # Compare first: a job that is already missing cannot run after the events are read.
         self._compare(source)
         self._read_events()
         self._compare_schedulers()
@@ -294,7 +294,7 @@ class _Comparison:
                 # The scheduler exists. It needs the saved job only if it has not moved on.
                 is_needed = score == due
             elif self._newer.has(line) or name not in self._restored or self._is_undone(name):
-                # This part does not decide about it.
+                # This scheduler is not restored from this part.
                 is_needed = False
             elif outcome.has_all_events and not self._options.policy.removed:
                 # The queue was not deleted, so the application has removed the scheduler.
@@ -333,15 +333,15 @@ class _Comparison:
         return None if self._is_undone(name) else line
 
     def _is_undone(self, name: Queue) -> bool:
-        """Return whether a queue was restored before, so that what it lacks was removed since."""
+        """Return whether a queue was already restored, so missing items were removed later."""
         return name in self._part.undone and not self._options.again
 
     def _job(self, name: Queue, offset: int, saved: JobLine) -> JobLine | None:
-        """Decide and count a job's fate. Return the line that restores it, if any."""
+        """Decide and record a job's outcome, and return its export line if it is restored."""
         query = "SELECT verdict FROM verdicts WHERE at = ?"
         (verdict,) = self._database.execute(query, (offset,)).fetchone() or ("back",)
 
-        # A newer part has already decided about this job.
+        # A newer part has already handled this job.
         is_in_newer = self._newer.has(saved)
         if is_in_newer and not self._part.following:
             return None
@@ -374,7 +374,7 @@ class _Comparison:
         return job if fate in rules.RESTORED else None
 
     def _keep_order(self, name: Queue, job: JobLine, ahead: str, fate: rules.Fate) -> JobLine:
-        """Place a job behind the nearest job ahead of it that will be in the list."""
+        """Preserve list order by linking a job to its nearest remaining predecessor."""
         left_out, ahead_of_left_out = self._left_out.get(name, (None, ""))
         if ahead == left_out:
             ahead = ahead_of_left_out
@@ -386,7 +386,7 @@ class _Comparison:
     def _knowledge(
         self, name: Queue, job: JobLine, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
-        """Return what the server shows about a job, and the job in its last known state."""
+        """Return the facts about a job from the live server, and its last known state."""
         queue_events = self._events[name]
         last = queue_events.last(job.id)
         if verdict == "present":
@@ -413,7 +413,7 @@ class _Comparison:
                 evidence = replace(evidence, was_cleaned=True)
             job_facts, as_seen = events.interpret(job, last, evidence)
 
-        # It returns in its saved state, whatever happened to it later.
+        # Restore the job in its saved state, regardless of later events.
         if is_needed_by_scheduler:
             job_facts = replace(job_facts, drives_scheduler=True, is_added_again=False)
             as_seen = replace(job, doubt="")
@@ -426,9 +426,9 @@ class _Comparison:
     def _judge_lost(
         self, job: JobLine, last: events.LastEvent, verdict: str
     ) -> tuple[rules.Knowledge, JobLine]:
-        """Return what is known about a job in an accident's file, and the job's last state."""
+        """Return the facts and last known state for a job saved from a bulk deletion."""
         doubt, job = job.doubt, replace(job, doubt="")
-        if verdict != "before":  # it has been gone since, so events of its id are another job's
+        if verdict != "before":  # never restored, so events with this ID belong to another job
             last = events.LastEvent(is_reused=last.is_reused)
         is_certain = doubt not in ("may_have_run", "vanished")
         noticed_ms = self._part.record.accident.noticed_ms if self._part.record.accident else 0
@@ -443,10 +443,11 @@ class _Comparison:
     def _after_restore(
         self, queue_events: Events, job: JobLine, job_facts: rules.Knowledge
     ) -> rules.Knowledge:
-        """Return what is known about a job that was restored before, and is gone again."""
+        """Return the facts for a job that was restored earlier and is missing again."""
         if queue_events.last(Conflict.of(job).new_id).kind in FINISHED:
             return rules.Knowledge("ran")
-        # Under a reused id the events are another job's, and this one may be there as `new_id`.
+        # If the ID was reused, its events belong to another job, and this job may exist as
+        # `new_id`.
         if queue_events.covers_restores and not queue_events.last(job.id).is_reused:
             return job_facts
         if self._options.again:

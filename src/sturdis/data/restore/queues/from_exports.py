@@ -1,4 +1,4 @@
-"""Exports as the source of a restore of queues."""
+"""Restores queues from a backup in export mode."""
 
 # ruff: noqa: ARG002  the protocol has arguments that only the stream needs
 
@@ -28,7 +28,7 @@ from sturdis.text import units
 
 @dataclass(frozen=True)
 class ExportsSource:
-    """See `run.Source`."""
+    """Implements `run.Source` for backups in export mode."""
 
     store: Store
     needs_server: ClassVar[bool] = True

@@ -1,4 +1,4 @@
-"""The replication stream as the source of a restore of queues."""
+"""Restores queues from a backup in replication mode."""
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -47,7 +47,7 @@ CATCH_UP = (
 
 @dataclass(frozen=True)
 class StreamSource:
-    """See `run.Source`."""
+    """Implements `run.Source` for backups in replication mode."""
 
     store: Store
     address: str
@@ -89,7 +89,7 @@ class StreamSource:
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """See `Source.find`."""
-        # The stream does not list its databases, so none is moved, whichever server this is.
+        # The stream does not list its databases, so they are never remapped.
         db = pair(Server(), set(), Server(db=link.address.named_db if link else None)).from_db
         queues = [
             queue if db is None else Queue(queue.prefix, queue.name, db) for queue in request.queues
@@ -127,7 +127,7 @@ class StreamSource:
                 result = undo(since, only=request.only)
         else:
             if unarchived_server and restorable and not isinstance(wanted, BeforeAccident):
-                # The archiver may have gone down with the server, and missed the accident.
+                # The backup process may have gone down with the server and missed the loss.
                 end = accidents.Restart.after(store, restorable[-1])
                 result = undo(AtOffset(end.offset, end.history), only=True)
             if not (result and result.events):
@@ -199,7 +199,7 @@ class StreamSource:
 
 
 def wait_for_archiver(store: Store, link: Link, warn: Callable[[str], None]) -> bool:
-    """Wait until the archive has all of the server's writes. If not, warn and return False."""
+    """Wait for the backup to catch up with the server, or warn and return False."""
     status = status_of(store, link)
     if status.behind != 0:
         reason = status.faults[0].message if status.faults else status.problems[0]

@@ -1,7 +1,7 @@
-"""Follows each job of one queue through the replication stream, and decides which are lost.
+"""Tracks a queue's jobs through the replication stream to determine which were lost.
 
-The invariant: a job that a deletion takes out of its state gets a `Loss`. The loss stays open until
-the stream puts that job into a state again, or shows that the application added the same work.
+Every job that a deletion removes from its state is recorded as a `Loss`. The loss is resolved when
+the stream puts the job back into a state, or shows that the application added an equivalent job.
 
 It starts from an export of the queue. Lists and sorted sets are not simulated: every command that
 puts a job into a state names it, so its last such command says where it was when it was deleted.
@@ -48,7 +48,7 @@ _STATES = {b"wait": "waiting", b"paused": "waiting", b"active": "active"} | {
 _MERGE = b"sturdis:merge:"
 """Prefix of the temporary list in which a restore merges its jobs with the wait list."""
 _BULL = 2
-"""The `major` of Bull in an export."""
+"""The `major` value that identifies Bull in an export."""
 _HASH_WRITES = (b"HSET", b"HMSET")
 _PARTS_OF_PARENT = (b"dependencies", b"processed")
 
@@ -56,7 +56,7 @@ _NEVER_JOBS = (Role.DEDUPLICATION, Role.METRICS, Role.SETTINGS, Role.TRANSIENT)
 
 
 class History:
-    """The jobs, schedulers and settings of one queue, and what deletions took from them.
+    """Tracks a queue's jobs, schedulers and settings, including those lost to deletions.
 
     Args:
         undo_removals: Whether jobs that the application removed one by one count as lost.
@@ -70,7 +70,7 @@ class History:
         self.losses: list[Loss] = []
         self._losses_by_id: dict[bytes, list[Loss]] = {}
         self._deduplicated: dict[bytes, list[Loss]] = {}
-        """The lost jobs that were still to run, by deduplication id."""
+        """Unfinished lost jobs, keyed by deduplication ID."""
         self._schedulers: dict[bytes, Scheduler] = {}
         self.lost_schedulers: dict[bytes, Scheduler] = {}
         self.lost_templates: dict[bytes, Scheduler] = {}
@@ -103,17 +103,17 @@ class History:
 
     @property
     def has_lost(self) -> bool:
-        """Whether a job or scheduler is lost, and has not come back so far."""
+        """Whether any lost job or scheduler has not been restored yet."""
         return bool(self.lost_schedulers) or any(loss.fate == "lost" for loss in self.losses)
 
     def jobs_of_stopped_schedulers(self) -> list[Loss]:
-        """Return the next jobs that outlived their schedulers, as they were at that time."""
+        """Return the upcoming jobs of deleted schedulers, as of the time of deletion."""
         stopped = (self.lost_templates | self.lost_schedulers).values()
         next_jobs = filter(None, (scheduler.next_job for scheduler in stopped))
         return [loss for loss in next_jobs if loss.job.id not in self._losses_by_id]
 
     def begin(self, lines: Iterable[tuple[int, QueuePart]]) -> None:
-        """Reset the state to an export's lines, each given with a reference. Keeps the losses."""
+        """Reset the state from an export's (reference, line) pairs, keeping recorded losses."""
         known = self.jobs
         self.jobs = {}
         self._schedulers = {}
@@ -155,12 +155,12 @@ class History:
         """Continue from the export after a gap, and return whether the server has lost anything.
 
         Args:
-            lines: Reads that export.
+            lines: Returns the lines of that export.
             time_ms: When the gap began.
-            done: The jobs that are known to have been finished or removed in it.
-            went_back: Whether the queue is known to be in an earlier state than before the gap.
-                Otherwise what it lacks may have been finished or removed in the gap.
-            may_have_run: The jobs that the server may have come back with, and run without a trace.
+            done: The jobs known to have finished or been removed during the gap.
+            went_back: Whether the queue is known to have been rolled back. If not, missing
+                jobs may have finished or been removed during the gap.
+            may_have_run: Jobs that may have survived the restart and run without any record.
         """
         old_jobs = self.jobs
         old_schedulers = self._schedulers
@@ -171,7 +171,7 @@ class History:
 
         gone = [job for job in old_jobs.values() if not _is_same(job, self.jobs.get(job.id))]
         gone = [job for job in gone if job.id not in done]
-        # A generated id is given out twice only if the counter fell.
+        # A generated ID can only be reused if the counter went backward.
         if any(job.id.isdigit() and job.id in self.jobs for job in gone):
             went_back = True
         fate: Fate = "lost" if went_back or self._undo_removals else "vanished"
@@ -188,7 +188,7 @@ class History:
             elif old_schedulers[name].next:
                 self.lost_schedulers[name] = old_schedulers[name]
 
-        # If the queue did not go back, the application has changed these itself.
+        # Without a rollback, these changes were made by the application.
         gone_settings: set[str] = set()
         if went_back:
             gone_settings = old_settings.keys() - self._settings.keys()
@@ -212,7 +212,7 @@ class History:
         return bool(lost)
 
     def _without_rescheduled(self, gone: list[Job], before: dict[bytes, Scheduler]) -> list[Job]:
-        """Drop the next jobs of schedulers that still exist, and so have a new next job."""
+        """Exclude upcoming jobs whose scheduler still exists and has replaced them."""
         rescheduled: set[bytes] = set()
         for name in before.keys() & self._schedulers.keys():
             rescheduled.update(layout.next_job_ids(name, int(float(before[name].next or 0))))
@@ -262,7 +262,7 @@ class History:
         elif b"PXAT" in options:
             owner = words[2]
             expires = options[options.index(b"PXAT") + 1]
-        elif b"PX" not in options:  # before Redis 7 the stream does not say from when PX counts
+        elif b"PX" not in options:  # before Redis 7, PX is replicated without a start time
             owner = words[2]
             if b"KEEPTTL" not in options:
                 expires = b"-1"
@@ -339,7 +339,7 @@ class History:
         return [job for job in jobs if job.state == "waiting-children"]
 
     def _keep_schedulers(self, keys: set[bytes], time_ms: int) -> None:
-        """Save the templates and next jobs of the schedulers that a deletion of keys stops."""
+        """Save the templates and upcoming jobs of schedulers affected by deleting `keys`."""
         for name, scheduler in self._schedulers.items():
             loses_template = layout.SCHEDULED + name in keys
             if not scheduler.next or not (loses_template or b"repeat" in keys):
@@ -355,7 +355,7 @@ class History:
                 self.lost_templates[name] = replace(scheduler, fields=dict(scheduler.fields))
 
     def _trimmed_with(self, drained: Sequence[Job]) -> list[Job]:
-        """Return the waiting jobs of schedulers that a drain has cut from the list.
+        """Return the waiting scheduler jobs that a drain trimmed from the list.
 
         BullMQ 5 and 6 spare their hashes, but then trim the list by count, from its newest end.
         """
@@ -510,7 +510,7 @@ class History:
     def _create(self, name: bytes, timestamp: bytes) -> Job:
         self._highest_rank += 1
         job = self.jobs[name] = Job(name, timestamp, rank=self._highest_rank)
-        saved_id = name.removesuffix(b"-" + timestamp)  # as `--new-ids` names it
+        saved_id = name.removesuffix(b"-" + timestamp)  # strip the suffix added by `--new-ids`
         open_losses = [
             loss for job_id in {name, saved_id} for loss in self._losses_by_id.get(job_id, ())
         ]
@@ -522,7 +522,7 @@ class History:
                 job.undoes = loss
                 loss.new_id = b"" if name == loss.job.id else name
             elif loss.fate == "lost" and name == loss.job.id and names_its_work(to_text(name)):
-                # The application has added the same work.
+                # The application has added an equivalent job.
                 loss.fate = "back" if name.startswith(layout.SCHEDULED) else "added again"
         return job
 

@@ -1,4 +1,4 @@
-"""The jobs, losses and schedulers that history.py follows through the replication stream."""
+"""Job, loss and scheduler records used while replaying the replication stream."""
 
 from collections.abc import Iterable, Sequence
 from typing import Literal
@@ -18,7 +18,7 @@ Words = Sequence[bytes]
 
 
 class Job(Struct, gc=False):
-    """One job. Its content is the exported line plus the writes since."""
+    """A job, represented by its exported line plus all later writes."""
 
     id: bytes
     timestamp: bytes
@@ -37,7 +37,7 @@ class Job(Struct, gc=False):
 
 
 class Loss(Struct, gc=False):
-    """A job as it was when it was deleted."""
+    """A job's state at the time it was deleted."""
 
     job: Job
     fate: Fate
@@ -49,18 +49,18 @@ class Loss(Struct, gc=False):
     new_id: bytes = b""
     """The id under which it was restored, if that differs from the original."""
     is_of_gap: bool = False
-    """Whether it was lost during a gap in the archive, which began at `time_ms`."""
+    """Whether the job was lost during a backup gap that began at `time_ms`."""
     may_have_run: bool = False
-    """Whether the server may have come back with it, and a worker may have run it since."""
+    """Whether the job may have survived a restart and run since."""
 
 
 class Scheduler(Struct):
-    """A member of `repeat`, with its template."""
+    """A job scheduler from the `repeat` set, with its job template."""
 
     next: bytes = b""
     fields: dict[str, str] = field(default_factory=dict)
     next_job: Loss | None = None
-    """For a lost scheduler, its next job at that time. If that runs, it adds no successor."""
+    """The upcoming job when the scheduler was lost. Running it will not schedule another."""
 
 
 def scored_members(words: Words) -> Iterable[tuple[bytes, bytes]]:

@@ -1,4 +1,4 @@
-"""Turns the losses of a `History` into the lines of an export."""
+"""Converts the lost jobs in a `History` to export lines."""
 
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain
@@ -57,7 +57,7 @@ class LostJobs:
         self.outcome.unwritable += sorted(map(to_text, history.lost_unwritable))
         self.restored: list[Loss] = []
         self.reused: list[Loss] = []
-        """Left out, since the application has added the same work again."""
+        """Jobs that are skipped because the application has added them again."""
         for loss in losses:
             fate = self.fate_of(loss)
             self.outcome.count(to_text(loss.job.id), fate)
@@ -77,7 +77,7 @@ class LostJobs:
         job = loss.job
         if loss.fate != "lost" and loss.fate != "added again":  # noqa: PLR1714  narrows the type
             return rules.fate_of(rules.Knowledge(explained=loss.fate), self._policy)
-        # Lost jobs with the same custom id are the same work, so only the newest is restored.
+        # Lost jobs with the same custom ID are duplicates, so only the newest is restored.
         is_older = self._newest.get(job.id) is not loss and rules.names_its_work(to_text(job.id))
         known = rules.Knowledge(
             is_added_again=loss.fate == "added again" or is_older,
@@ -126,7 +126,7 @@ class LostJobs:
             if isinstance(key, KeyLine):
                 yield replace(key, **common)
         for name, (job, expires) in history.lost_deduplication.items():
-            if expires != b"-1":  # otherwise it returns with its job
+            if expires != b"-1":  # otherwise it is restored with its job
                 content = {"key": to_text(name), "values": [to_text(job)], "expires": int(expires)}
                 yield KeyLine(kind="key", **(common | content))
         yield QueueLine(
@@ -218,7 +218,7 @@ def _update_list(entries: list[str], words: Words) -> list[str]:
 
 
 def _update_collection(members: dict[str, str], words: Words) -> None:
-    """Apply a command to a hash, or to a set or sorted set that is kept like one."""
+    """Apply a command to a hash, set or sorted set that is represented as a dict."""
     match words[0]:
         case b"DEL":
             members.clear()

@@ -1,4 +1,4 @@
-"""`archive missing`: jobs that an archive has, and that its server has lost.
+"""Implements `archive missing`, which lists backed-up jobs that the server has lost.
 
 After a power cut, the server has only what reached its disk, while the archive may have more. Both
 states are in the archive: the end of one chain, and the next chain's first snapshot. Deletions in
@@ -33,11 +33,11 @@ from sturdis.model.bullmq.queues import Queue
 AT_ONCE = 1000
 
 RAN = {"completed": "yes", "failed": "yes", "active": "perhaps"}
-"""Whether a job has run, by its last state in the archive. Other states mean "no"."""
+"""Maps a job's last backed-up state to whether it has run. Other states map to "no"."""
 
 
 class Gap(Struct, frozen=True):
-    """An interval after which the server had other data than before."""
+    """The time interval in which a restart or deletion changed the server's data."""
 
     since_ms: int
     """The last restore point before it."""
@@ -50,16 +50,16 @@ class MissingRequest(Struct, frozen=True):
     """Where and how far back to search."""
 
     store: str
-    """The address of the archive's store."""
+    """The backup location."""
     since_ms: int
     """Gaps that ended earlier are left out."""
     server: str | None = None
-    """The scratch server's program; None picks an installed one that reads the snapshots."""
+    """The temporary server's binary, or None to use a compatible installed one."""
     policy: Policy = Policy()
 
 
 class Group(Struct, frozen=True):
-    """The jobs of a queue that were in one state before a gap, and are missing after it."""
+    """Identifies a group of missing jobs by loss interval, queue and last known state."""
 
     gap: Gap
     queue: Queue
@@ -81,7 +81,7 @@ class Report(Struct, frozen=True):
     losses: Sequence[Shrinkage] = ()
     """All losses that fail `archive status`, including those older than the search."""
     problems: Sequence[str] = ()
-    """Of exports, those losses with their advice."""
+    """In export mode, a description of each loss with suggested actions."""
 
     @property
     def has_missing(self) -> bool:
@@ -90,7 +90,7 @@ class Report(Struct, frozen=True):
 
 
 def search(request: MissingRequest, live: Link | None, path: Path | None, tell: Tell) -> Report:
-    """Return what a server has lost, the oldest loss first.
+    """Report the jobs and schedulers that a server has lost, oldest loss first.
 
     Args:
         request: Where to look.
@@ -143,7 +143,7 @@ def _by_group(live: Link | None, lost: Sequence[LostJobs], result: Found) -> dic
 
 
 def _cause(loss: Loss, queue: Queue, deletions: Sequence[Event]) -> Gap | None:
-    """Return the last accident that can have taken a job."""
+    """Return the most recent deletion that could have removed a job."""
     for event in reversed(deletions):
         has_hit = event.db in (None, queue.db or 0) and event.base in (b"", queue.base_bytes)
         if has_hit and event.time_ms <= loss.time_ms:
@@ -152,7 +152,7 @@ def _cause(loss: Loss, queue: Queue, deletions: Sequence[Event]) -> Gap | None:
 
 
 def _still_missing(live: Link | None, lost: LostJobs) -> Iterator[tuple[Loss, str]]:
-    """Yield the jobs that were lost, with their ids; with a server, those that it lacks."""
+    """Yield lost jobs and their IDs, skipping any found on the live server if one is given."""
     losses = [loss for loss in lost.history.losses if loss.is_of_gap or loss.fate == "lost"]
     if live is None:
         yield from ((loss, to_text(loss.job.id)) for loss in losses)

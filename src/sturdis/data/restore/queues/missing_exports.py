@@ -1,4 +1,4 @@
-"""`archive missing` for a store of exports: the jobs in the files of its open losses."""
+"""Implements `archive missing` for backups in export mode."""
 
 from collections.abc import Container
 from pathlib import Path
@@ -23,7 +23,7 @@ from sturdis.model.bullmq.queues import Queue
 def search(
     store: Store, request: MissingRequest, server: Reached | None, path: Path | None
 ) -> Report:
-    """Return what a server has lost, as `missing.search` does; `since_ms` does not limit it.
+    """Report lost jobs like `missing.search`, but ignore `since_ms`.
 
     Raises:
         UsageError: `usage`: there is a `path` but no server.
@@ -72,7 +72,7 @@ def _identity(line: QueuePart) -> tuple[object, ...]:
 def _listed(
     store: Store, losses: list[Loss], parts: list[Part], lacking: Container[object] | None
 ) -> tuple[dict[Group, list[str]], dict[Queue, list[str]]]:
-    """Return the ids of the losses' jobs and schedulers; with `lacking`, only of those in it."""
+    """Return the IDs of lost jobs and schedulers, optionally only those still missing."""
     ids: dict[Group, list[str]] = {}
     schedulers: dict[Queue, list[str]] = {}
     for loss, part in zip(losses, parts, strict=True):

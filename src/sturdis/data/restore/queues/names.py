@@ -1,4 +1,4 @@
-"""Finds the queues that a user names among those that a store has."""
+"""Matches user-supplied queue names against the queues in a backup."""
 
 from collections.abc import Collection, Iterable, Sequence
 
@@ -9,7 +9,7 @@ from sturdis.model.bullmq.queues import Queue, named
 from sturdis.text import units
 
 SHOWN = 8
-"""The most queues that an error lists."""
+"""Maximum number of queues listed in an error message."""
 
 
 def look_up(

@@ -1,4 +1,4 @@
-"""Plans `restore STORE --into SERVER`: all data, a choice of losses, or a refusal."""
+"""Decides whether `restore --into SERVER` restores everything, offers losses, or fails."""
 
 from collections.abc import Sequence
 
@@ -9,31 +9,31 @@ from sturdis.data.archive.losses import restore_command
 from sturdis.errors import SturdisError, UsageError
 
 SHOWN_QUIET = 3
-"""How many of the deletions that raise no alarm are offered as text; JSON has all."""
+"""Maximum number of non-alerting deletions in text output. JSON output includes all."""
 
 
 class Offer(Struct, frozen=True):
-    """What a restore does. A dry run has the same plan."""
+    """The restore choices to present to the user, which are the same in a dry run."""
 
     losses: Sequence[Loss] = ()
-    """What the user can choose to undo, in the order of the list."""
+    """The losses that the user can choose to restore, in display order."""
     earlier: Sequence[Loss] = ()
-    """Older deletions that raise no alarm, which only JSON lists."""
+    """Older deletions that trigger no alert and appear only in JSON output."""
     default: Sequence[int] = ()
     """The numbers of the losses that are restored unless the user chooses others."""
     refusal: SturdisError | None = None
-    """Why nothing is restored unless a loss is chosen; None if all data is restored."""
+    """The error to raise if no loss is selected, or None for a full restore."""
 
 
 def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> Offer:
-    """Plan the restore of a backup whose latest point cannot be restored whole, or is empty.
+    """Plan a restore when the latest point is empty or cannot be fully restored.
 
     Args:
-        status: The backup's, compared with the server.
-        obstacle: What rules out a restore of all data; None if the server would take it.
-        is_agreed: Whether the user has given --yes.
+        status: The backup's status relative to the server.
+        obstacle: The error that prevents a full restore, if any.
+        is_agreed: Whether the user passed --yes.
     """
-    # Losses come last, next to the question.
+    # List losses last, closest to the prompt.
     quiet = status.quiet[-SHOWN_QUIET:]
     losses = [*quiet, *status.losses, *filter(None, [status.suspected])]
     numbers = range(len(quiet) + 1, len(losses) + 1)
@@ -52,9 +52,9 @@ def plan(status: Status, obstacle: SturdisError | None, *, is_agreed: bool) -> O
 
 
 def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> SturdisError:
-    """Return the error to end with if no loss is chosen. It keeps the obstacle's code."""
+    """Build the error to raise if no loss is selected, keeping the original error code."""
     what, why, do = obstacle.what, obstacle.why, obstacle.do
-    # A backup by exports cannot restore a whole server, so that obstacle is not worth showing.
+    # Export mode can never restore a whole server, so that error is not worth showing.
     has_only_queues = obstacle.code == "archive.foreign"
     if has_losses:
         full = f". A full restore is not possible, because {what}: {why}"
@@ -64,7 +64,7 @@ def _refusal(obstacle: SturdisError, status: Status, *, has_losses: bool) -> Stu
             "choose a loss"
         )
         return type(obstacle)(obstacle.code, "nothing was restored", why=why, do=do)
-    # The obstacle suggests --replace, which would undo all writes since the backup's last one.
+    # The original error suggests --replace, which would discard writes newer than the backup.
     if obstacle.code == "target.in_use":
         why = f"{why}, and no lost jobs were found"
         do = "to inspect the backup's data, restore it into a directory with --into DIR"

@@ -1,4 +1,4 @@
-"""The lost jobs that a restore leaves out, since the address of its target names one database."""
+"""Reports lost jobs that a restore skips because the Redis URL selects one database."""
 
 from collections.abc import Callable, Collection, Sequence
 
@@ -46,7 +46,7 @@ def left_out(
     whole_server = server.without_db()
     advice = Advice.of(request.store, whole_server)
     try:
-        # The stream knows its losses by itself; exports see the latest only on the server.
+        # Replication mode records every loss, but export mode needs the server for recent ones.
         status = backup.status(whole_server if backup.kind == "exports" else None, advice)
     except SturdisError as error:  # no reason to refuse the restore
         warn(f"cannot check other databases for lost jobs: {error.what}")

@@ -1,6 +1,6 @@
-"""The input and output of every `Source`: the user's choices, and each queue's outcome.
+"""Request and result types for queue restores.
 
-An accident is a bulk deletion of jobs. A job's fate says whether it is restored, and if not, why.
+Each lost job has an outcome that says whether it is restored, and if not, why.
 """
 
 from collections import Counter
@@ -17,10 +17,10 @@ from sturdis.model.address import Sentinels
 from sturdis.model.bullmq.queues import Queue
 
 SHOWN = 8
-"""The most events or ids that a plan prints. JSON output has all."""
+"""Maximum number of events or IDs printed in a plan. JSON output includes all."""
 
 NAMED: tuple[Fate, ...] = ("interrupted", "removed", "restored_before", "reused", "vanished")
-"""The fates that the user can overrule; the ids of their jobs are kept."""
+"""Job outcomes that the user can override, and for which job IDs are recorded."""
 
 
 class Scope(Struct, frozen=True):
@@ -42,7 +42,7 @@ class Scope(Struct, frozen=True):
 
 
 class Options(Struct, frozen=True):
-    """The user's choices."""
+    """User options for a queue restore."""
 
     policy: Policy = Policy()
     pause: bool | None = None
@@ -60,16 +60,16 @@ class Request(Struct, frozen=True):
     queues: Sequence[Queue]
     """The queues from `Source.look_up`; empty selects all."""
     wanted: Wanted
-    """A time or position undoes every accident after it; the other forms name one accident."""
+    """A time or position selects all later deletions. Other forms select a single deletion."""
     options: Options = Options()
     only: bool = False
-    """Whether only the first accident after a time or position is undone."""
+    """Whether to restore only the first deletion after the given time or position."""
     server: str | None = None
-    """The scratch server's program; None picks an installed one that reads the snapshot."""
+    """The temporary server's binary, or None to use a compatible installed one."""
     is_current: bool = True
-    """Whether an archive of the stream has all that the live server has written."""
+    """Whether a backup in replication mode has caught up with the live server."""
     sentinels: Sentinels | None = None
-    """Those of the live server, which identify it after a failover."""
+    """The live server's Sentinels, used to identify it after a failover."""
     eviction: range | None = None
     """If set, only the evictions in this period are undone. Its times are Unix milliseconds."""
     started_empty: bool = False
@@ -77,7 +77,7 @@ class Request(Struct, frozen=True):
 
 
 class Outcome(Struct):
-    """The fates of one queue's lost jobs, and whether the queue is to be paused."""
+    """The outcomes for a queue's lost jobs, and whether to pause the queue."""
 
     queue: Queue
     """The destination queue on the live server."""
@@ -88,7 +88,7 @@ class Outcome(Struct):
     has_repeats: bool = False
     """Whether any job is being restored for a second time."""
     examples: dict[str, list[str]] = field(default_factory=dict)
-    """The ids of the jobs, for each fate of `NAMED` and for those that may have run."""
+    """Job IDs for each outcome in `NAMED`, and for jobs that may have run."""
     removed_schedulers: list[str] = field(default_factory=list)
     was_deleted: bool = False
     """Whether its events were deleted after the export."""
@@ -97,36 +97,36 @@ class Outcome(Struct):
     major: int = 0
     """The BullMQ major version according to the backup; 0 if unknown."""
     deduplicated: int = 0
-    """How many restored jobs have a deduplication id. A finished duplicate would go unseen."""
+    """Number of restored jobs with a deduplication ID. Finished duplicates cannot be detected."""
     has_lost_counter: bool = False
     """Whether new jobs overwrite older ones, until the restore raises the evicted id counter."""
     held_back: int = 0
-    """How many further jobs are restored that `keepLastIfActive` held back behind active ones."""
+    """Number of additional restored jobs that were deferred by `keepLastIfActive`."""
     files: set[str] = field(default_factory=set)
     """The ids of the files that its restored jobs come from."""
     unwritable: list[str] = field(default_factory=list)
     """The ids of lost Bull jobs that collide with BullMQ's key names, and cannot be restored."""
     added_again: list[tuple[str, str, str]] = field(default_factory=list)
-    """The ID, timestamp and file of each job whose fate is `reused`."""
+    """The ID, timestamp and file of each job whose outcome is `reused`."""
 
     def count(self, job: str, fate: Fate) -> None:
-        """Record the fate of a job."""
+        """Record the outcome for a job."""
         self.jobs[fate] += 1
         if fate in NAMED or fate == "unknown":
             self.examples.setdefault(fate, []).append(job)
 
 
 class OtherAccident(Struct, frozen=True):
-    """An accident that is not undone."""
+    """A bulk deletion that is not included in this restore."""
 
     time_ms: int
     what: str
     point: str
-    """The `--to` that undoes it."""
+    """The `--to` value that would restore these jobs."""
 
     @classmethod
     def of(cls, event: Event) -> "OtherAccident":
-        """Convert an accident found in the replication stream."""
+        """Create an instance from a deletion event in the replication stream."""
         return cls(event.time_ms, str(event), event.position)
 
 
@@ -136,26 +136,26 @@ class Found(Struct, frozen=True, kw_only=True):
     outcomes: Sequence[Outcome] = ()
     others: Sequence[OtherAccident] = ()
     since_ms: int | None = None
-    """The time that the user has named."""
+    """The time specified by the user."""
     start_ms: int
     end_ms: int
-    """The interval that the store covers; what happened later is unknown."""
+    """The end of the period that the backup covers."""
     events: Sequence[Event] = ()
-    """From the stream: the accidents that are undone, and the removals."""
+    """In replication mode, the bulk deletions being restored and any single-job removals."""
     gaps: Sequence[Gap] = ()
-    """From the stream: the intervals after the point in which nothing was archived."""
+    """In replication mode, the gaps in the backup after the restore point."""
     exports: Sequence[int] = ()
-    """From exports: the times of the exports that supply the jobs, newest first."""
+    """In export mode, the times of the exports that contain the jobs, newest first."""
     accidents: Sequence[Accident] = ()
-    """From exports: the accidents that are undone."""
+    """In export mode, the bulk deletions being restored."""
     exported_queues: Collection[Queue] = ()
-    """From exports: the queues that were read, each with the database that it was in."""
+    """In export mode, the queues that were read, with their original databases."""
     is_journaled: bool = False
     unopened: Unopened | None = None
-    """The part of the store that was not searched, because its encryption key is missing."""
+    """The part of the backup that was not searched because its encryption key is missing."""
 
 
 def left_out(rest: Unopened | None, wanted: Wanted) -> Unopened | None:
-    """Return the undecryptable part of the store; None if `wanted` does not depend on it."""
+    """Return the backup's undecryptable range, or None if the restore does not need it."""
     is_later = rest and isinstance(wanted, AtTime) and wanted.time_ms >= rest.until_ms
     return None if is_later or isinstance(wanted, AtOffset) else rest

@@ -1,4 +1,4 @@
-"""Pauses restored queues: those that were paused, and those whose jobs may have run."""
+"""Pauses restored queues that were paused before, or whose jobs may have already run."""
 
 from collections.abc import Sequence
 
@@ -16,7 +16,7 @@ from sturdis.queues import log
 PAUSE_REASON = f"{pausing.BY_RESTORE}a backup; some jobs may have run already"
 
 PAUSE_WITH_LIST = pausing.KEEPS_WAITING - 1
-"""The BullMQ major release (5) whose way of pausing is used if a queue's release is unknown.
+"""The BullMQ major version (5) whose pause format is used if a queue's version is unknown.
 
 It moves waiting jobs to the `paused` list, from which BullMQ 6 can resume too. Leaving them in
 `wait`, as BullMQ 6 does, is unsafe: an earlier release could overwrite that list when it resumes.
@@ -28,8 +28,8 @@ def plan(
 ) -> None:
     """Decide whether and how to pause a restored queue, without changing the server.
 
-    `options.pause` decides; if it is None, the queue is paused if some job may already have run.
-    `outcome.pause_as` is then set to the BullMQ major release whose way of pausing is to be used.
+    If `options.pause` is None, the queue is paused only if a job may have already run. Sets
+    `outcome.pause_as` to the BullMQ major version whose pause format to use.
 
     Raises:
         UsageError: `usage`: its waiting jobs have priorities, and its release is not known.
@@ -51,7 +51,10 @@ def plan(
 
 
 def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
-    """Pause the queues that need it, even if they are gone; errors as for `pausing.pause`."""
+    """Pause the queues marked for pausing, even if they no longer exist.
+
+    Raises the same errors as `pausing.pause`.
+    """
     note = Pause(log.who(), PAUSE_REASON, log.now())
     with Masters(link) as masters:
         for outcome in outcomes:
@@ -62,7 +65,7 @@ def pause(link: Link, outcomes: Sequence[Outcome]) -> None:
 
 
 def enforce_lost_pause(link: Link, queue: Queue, line: QueueLine, lost_ms: int) -> QueueLine:
-    """Return the settings of a queue whose pause was lost, so that a restore pauses it again.
+    """Mark a queue to be paused again on restore if its paused state was lost.
 
     A restore of a plain export assumes that a running queue was resumed, unless its ID counter is
     behind. After a loss, the counter may have caught up, or never have fallen.
@@ -70,7 +73,7 @@ def enforce_lost_pause(link: Link, queue: Queue, line: QueueLine, lost_ms: int) 
     if not line.is_paused:
         return line
     with keyspace.selected(link, queue.db):
-        # An earlier restore has paused it, so somebody has decided to let it run.
+        # An earlier restore already paused the queue, so it was resumed deliberately.
         if history.has_file(link, queue, line.file):
             return line
         later = events.read(link, queue, f"{lost_ms}-0", events.last_id(link, queue))

@@ -1,7 +1,7 @@
-"""Replays the archived stream into each queue's `History`, starting from a scratch server.
+"""Replays the backed-up replication stream into each queue's `History`.
 
-A scratch server is a temporary one that has loaded the archive. A chain is a snapshot and the
-unbroken replication stream after it. An accident is a bulk deletion of jobs.
+The initial state is read from a temporary server that has loaded the backup. A chain is a snapshot
+plus the continuous replication stream after it.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -36,21 +36,21 @@ from sturdis.model.bullmq.queues import Queue, at_base
 from sturdis.queues import export_run
 
 Scratch = Callable[[AtOffset], AbstractContextManager[Link]]
-"""Runs a server with exactly the data of a position. It is only read."""
+"""Starts a temporary server for reading the data as of a given position."""
 
 _REPLACING = (b"RESTORE", b"SWAPDB")
 """Commands whose effect on a queue cannot be read from the stream."""
 
 _OF_BULLMQ = ("clean", "drain", "obliterate")
-"""The accidents that also take the deleted jobs from their parents."""
+"""Deletion kinds that also detach the deleted jobs from their parents."""
 
 _FILE_UNIT = 1 << 48
-"""A reference to an exported line is the number of its file times this, plus its offset."""
+"""A line reference is encoded as file number * this value + byte offset."""
 
 
 @dataclass
 class _Crossing:
-    """What is known about a queue on both sides of a gap."""
+    """A queue's state before and after a gap in the backup."""
 
     progress: Progress
     """Its counters before the gap."""
@@ -64,11 +64,11 @@ class _Crossing:
 
 
 class Replay:
-    """The histories of some queues. A queue's `db` is None in database 0.
+    """Replays the history of a set of queues. Queues in database 0 have a `db` of None.
 
     Args:
-        scope: The queues. Without names: all on the scratch server, and all in accidents.
-        scratch: Runs the scratch server.
+        scope: The queues to track. If empty, tracks all existing and deleted queues.
+        scratch: Starts the temporary server.
         folder: The directory for temporary files.
         undo_removals: As for `History`.
     """
@@ -106,7 +106,7 @@ class Replay:
                 needs_export |= any(db in known for db, _base in writes)
                 needs_export |= any(name == b"SWAPDB" for _db, name, _words in unit.writes)
                 continue
-            # A flush may hit queues that nothing has named so far.
+            # A flush may affect queues that have not been seen yet.
             finds_more = not self._scope.queues and unit.offset in flushes
             if finds_more or (needs_export and (writes or deletions)):
                 self._begin(AtOffset(unit.offset, unit.history), finds_more=finds_more)
@@ -129,7 +129,7 @@ class Replay:
     ) -> None:
         """Apply a command or transaction to each queue that it writes to."""
         undone = [place for place in deletions if _is_part(deletions[place], unit, accidents)]
-        # Parents in other queues keep waiting for their children, which come back.
+        # Parents in other queues keep waiting, since their children will be restored.
         spares_parents = any(deletions[place].kind in _OF_BULLMQ for place in undone)
         for place, queue_writes in writes.items():
             if history := self._history(*place):
@@ -248,7 +248,7 @@ class Replay:
         return self.histories[queue]
 
     def _queues(self, link: Link, *, finds_more: bool) -> list[Queue]:
-        """Return the followed queues that a server has."""
+        """Return the tracked queues that exist on a server."""
         if finds_more:
             self._add_bases(queue.base_bytes for queue in every_queue(link))
         existing: list[Queue] = []
@@ -262,7 +262,7 @@ class Replay:
         return existing
 
     def _begin(self, position: AtOffset, *, finds_more: bool) -> None:
-        """Start every history anew from the data at a position."""
+        """Reset every queue's history to its state at the given position."""
         with self._scratch(position) as link:
             existing = self._queues(link, finds_more=finds_more)
             for queue in self.histories.keys() - existing:
@@ -300,7 +300,7 @@ class Replay:
 
 
 def every_queue(link: Link) -> list[Queue]:
-    """Return the queues of a scratch server."""
+    """Return all queues on a temporary server."""
     with Masters(link, one_node=True) as masters:
         snapshots, _coverage = discovery.find(masters)
     return [snapshot.queue for snapshot in snapshots]
@@ -314,7 +314,7 @@ def _databases(link: Link) -> list[int]:
 
 
 def _is_part(deletion: Deletion, unit: Unit, accidents: Sequence[Event]) -> bool:
-    """Return whether a deletion is part of one of the accidents. A removal always counts."""
+    """Return whether a deletion is a single-job removal or belongs to a selected event."""
     return deletion.kind == "remove" or any(
         (accident.db, accident.base) == (deletion.db, deletion.base)
         and accident.offset <= unit.offset <= accident.end
@@ -339,7 +339,7 @@ def _went_back(link: Link, queue: Queue, before: Progress) -> bool | None:
 
 
 def _is_untraced(link: Link, queue: Queue, before: Progress) -> bool:
-    """Return whether a queue had no events before a gap, or has trimmed some from after it."""
+    """Return whether a queue had no events before a gap, or later events were trimmed."""
     if not before.last_event:
         return True
     with keyspace.selected(link, queue.db or 0):
@@ -358,7 +358,7 @@ def _done_since(link: Link, queue: Queue, before: Progress) -> Collection[bytes]
     last = before.last_event
     with keyspace.selected(link, queue.db or 0):
         now = live.progress(link, queue)
-        # Without all events since, a new job under a reused id would pass for the lost one.
+        # With incomplete events, a new job with a reused ID could be mistaken for the lost job.
         if not (last and now.first_event) or event_order(now.first_event) > event_order(last):
             return ()
         done = ended(events.read(link, queue, last, now.last_event))

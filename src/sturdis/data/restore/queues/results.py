@@ -1,4 +1,4 @@
-"""Finds in the replication stream the results of children whose parents were deleted.
+"""Recovers the results of child jobs with deleted parents from the replication stream.
 
 Such children keep running. One that completes and is removed leaves only an event, so a restored
 parent would wait for it forever.
@@ -22,28 +22,28 @@ MAX_SEARCHED = 100
 
 
 class Results:
-    """The return values of some children."""
+    """Collects the return values of child jobs."""
 
     def __init__(self, children: Collection[Child]) -> None:
         self._awaited = set(children)
         self._deleted: set[Child] = set()
-        """Children whose data was deleted. What a worker returns for them is not their result."""
+        """Child jobs whose data was deleted, so any later return value is invalid."""
         self._values: dict[Child, bytes] = {}
 
     @property
     def is_waiting(self) -> bool:
-        """Whether any child has not been seen to complete."""
+        """Whether any child job has yet to complete."""
         return bool(self._awaited)
 
     def read(self, segment: Segment) -> None:
-        """Follow the children through the next segment."""
+        """Scan the next segment for changes to the child jobs."""
         ids = (key.rpartition(b":")[2] for _db, key in self._awaited)
         if len(self._awaited) > MAX_SEARCHED or any(job in segment.body for job in ids):
             for unit in units(segment):
                 self._apply(unit)
 
     def add_to(self, line: QueuePart) -> QueuePart:
-        """Return a line with the results of its children.
+        """Return an export line with the results of its child jobs added.
 
         The children stay in its `dependencies`, since one may have been retried. The restore uses
         a result only if the child is gone.
@@ -78,4 +78,4 @@ class Results:
             self._values[child] = fields.get(b"returnvalue", b"null")
             self._awaited.remove(child)
         elif fields[b"event"] == b"added" and job.isdigit() and child in self._deleted:
-            self._awaited.remove(child)  # another job has got its generated id
+            self._awaited.remove(child)  # another job has reused its generated ID

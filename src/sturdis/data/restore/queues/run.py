@@ -1,4 +1,4 @@
-"""`restore --queue` and `--all-queues`: the interface that finds a backup's lost jobs."""
+"""The interface that `restore --queue` and `--all-queues` use to find lost jobs."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -43,7 +43,7 @@ class Source(Protocol):
         """Wait for the latest writes, validate the `--to` text, and return the final request."""
 
     def look_up(self, typed: Sequence[str], program: str | None, tell: Tell) -> list[Queue]:
-        """Resolve typed names to the store's queues. Also raises as `names.look_up` does."""
+        """Resolve queue names against the backup. Raises the same errors as `names.look_up`."""
 
     def find(self, request: Request, link: Link | None, path: Path, tell: Tell) -> Found:
         """Write the restorable jobs to a new file. Raise `AmbiguousError` on several matches."""
@@ -54,17 +54,17 @@ class Source(Protocol):
         """Raise `archive.behind` with the headline `what` if a deletion may have been missed."""
 
     def causes(self, found: Found) -> Iterator[str]:
-        """Yield the first lines of the plan, on what deleted the jobs."""
+        """Yield the opening lines of the plan, which explain what deleted the jobs."""
 
     def heading(self, found: Found) -> Iterator[str]:
-        """Yield the lines after those, on what the backup covers."""
+        """Yield the lines of the plan that describe what the backup covers."""
 
     def values(self, found: Found) -> dict[str, object]:
-        """Return the JSON fields that only this source has."""
+        """Return the JSON fields specific to this backup mode."""
 
 
 def note_restored(link: Link, outcomes: Sequence[Outcome]) -> None:
-    """Record in each queue which files it got back, so that they are not offered again."""
+    """Record the restored files in each queue, so that they are not offered again."""
     with Masters(link) as masters:
         for outcome in outcomes:
             with keyspace.selected(master := masters.link_of(outcome.queue), outcome.queue.db):
@@ -73,7 +73,7 @@ def note_restored(link: Link, outcomes: Sequence[Outcome]) -> None:
 
 
 def source_of(backup: Backup, address: str) -> Source:
-    """Return the source of a backup, whose store was typed as `address`."""
+    """Create the source for a backup. `address` is its location as given by the user."""
     sources: dict[Kind, Source] = {
         "stream": StreamSource(backup.store, address),
         "exports": ExportsSource(backup.store),

@@ -1,6 +1,6 @@
-"""Decides which accidents in a store of exports a restore undoes.
+"""Ranks and selects the bulk deletions to restore in export mode.
 
-An accident is a deletion of jobs, such as a flush or a drain. Lists of them are oldest first.
+Bulk deletions include flushes and drains. Lists of deletions are ordered oldest first.
 """
 
 from collections.abc import Sequence
@@ -13,10 +13,10 @@ from sturdis.errors import ArchiveError
 from sturdis.text import units
 
 SHOWN = 5
-"""The most accidents that an error lists."""
+"""Maximum number of bulk deletions listed in an error message."""
 
 DELETION = "deletion"
-"""The kind for losses recorded by an earlier release, which did not identify the cause."""
+"""The kind used for losses from older versions of Sturdis, which did not record a cause."""
 
 _FITTING = {
     "flush": (("flush", "restart", DELETION), ("obliterate",)),
@@ -25,24 +25,24 @@ _FITTING = {
     "clean": (("clean",), ("",)),
     "del": (("del", "eviction"), ("drain", "obliterate", DELETION, "")),
 }
-"""For each `before:KIND`, the matching accident kinds, then those it may be recorded as."""
+"""Maps each `before:KIND` to its exact and fallback deletion kinds."""
 
 
 class Candidate(Struct, frozen=True):
-    """An accident that has hit some of the chosen queues."""
+    """A bulk deletion that affected at least one of the selected queues."""
 
     time_ms: int
-    """The time that identifies the accident, like `Loss.export_ms`."""
+    """The timestamp that identifies the deletion, like `Loss.export_ms`."""
     unfinished: int = 0
     finished: int = 0
-    """How many unfinished and finished jobs it took from those queues."""
+    """The number of finished jobs deleted from the selected queues."""
     is_deletion: bool = False
     """Whether it is recorded as a loss."""
     is_major: bool = False
     is_open: bool = False
-    """Whether that loss is neither undone nor accepted."""
+    """Whether the loss has been neither restored nor acknowledged."""
     is_quiet: bool = False
-    """Whether it raises no alarm, but is listed with its `time_ms` like a loss."""
+    """Whether the deletion is listed like a loss but triggers no alert."""
     is_accepted: bool = False
     kind: str = ""
     base_ms: int = 0
@@ -51,17 +51,17 @@ class Candidate(Struct, frozen=True):
 
     @property
     def is_certain(self) -> bool:
-        """Whether its jobs are known not to have run, nor to have been removed one by one."""
+        """Whether the jobs were definitely deleted in bulk, not run or individually removed."""
         return self.kind not in ("", "remove")
 
     @property
     def is_unsettled(self) -> bool:
-        """Whether somebody may still want to undo it. Nothing records the undo of every clean."""
+        """Whether this may still need restoring. Restores of a clean are not always recorded."""
         return self.is_open or self.kind == "clean"
 
     @property
     def what(self) -> str:
-        """The accident's kind and number of jobs, for messages."""
+        """The deletion's kind and job count, for messages."""
         jobs = units.counted(self.unfinished + self.finished, "job")
         return f"{self.kind or 'unknown cause'}: {jobs}"
 
@@ -70,42 +70,42 @@ class Candidate(Struct, frozen=True):
 
 
 class Selection(Struct, frozen=True):
-    """The accidents that a restore reads, and those that it only mentions."""
+    """The deletions to restore, and other deletions to report to the user."""
 
     chosen: Sequence[Candidate]
     named: Candidate | None = None
-    """The one that the user has asked for, whose doubtful jobs are restored too."""
+    """The deletion that the user requested. Its uncertain jobs are also restored."""
     left: Sequence[Candidate] = ()
 
 
 def all_after(
     accidents: Sequence[Candidate], time_ms: int, *, is_export: bool, names_queues: bool
 ) -> Selection:
-    """Select every accident after a time.
+    """Select every deletion after the given time.
 
     Args:
-        accidents: Those since the last export before that time.
-        time_ms: The time.
-        is_export: Whether an export has exactly that time.
-        names_queues: Whether the user has named the queues.
+        accidents: The deletions since the last export before `time_ms`.
+        time_ms: The requested time.
+        is_export: Whether `time_ms` exactly matches an export.
+        names_queues: Whether the user specified the queues.
     """
     listed = (accident for accident in accidents if accident.is_deletion or accident.is_quiet)
     named = next((accident for accident in listed if accident.time_ms == time_ms), None)
-    if named or is_export:  # the time identifies accidents, which were noticed much later
+    if named or is_export:  # match by identifying timestamp, since detection came much later
         later = [accident for accident in accidents if accident.time_ms >= time_ms]
     else:
         later = [accident for accident in accidents if accident.noticed_ms > time_ms]
-    # An accepted loss stays lost, unless the user can mean nothing else.
+    # Skip acknowledged losses, unless there is nothing else to restore.
     chosen = [accident for accident in later if accident is named or not accident.is_accepted]
     chosen = chosen or later
     has_certain = any(accident.is_certain for accident in chosen)
-    if names_queues and not (named or has_certain):  # then its unexplained jobs are meant
+    if names_queues and not (named or has_certain):  # fall back to unexplained losses
         named = next((accident for accident in chosen if not accident.kind), None)
     return Selection(chosen, named)
 
 
 def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:
-    """Narrow a selection to one accident. Open losses among the `recent` ones are mentioned."""
+    """Narrow a selection to one deletion, and list other unresolved losses separately."""
     certain = [accident for accident in later.chosen if accident.is_certain]
     first = later.named or next(iter(certain), None)
     if first is None:
@@ -120,7 +120,7 @@ def only_first(later: Selection, recent: Sequence[Candidate]) -> Selection:
 
 
 def fitting(accidents: Sequence[Candidate], kind: str) -> list[Candidate]:
-    """Return the accidents that best match a `before:` kind; with no kind, the worst ones."""
+    """Return the deletions that best match `kind`, or the most severe if it is empty."""
     ranks = [(_rank(accident, kind), accident) for accident in accidents]
     ranked = [((accident.is_accepted, rank), accident) for rank, accident in ranks if rank]
     best = min((rank for rank, _accident in ranked), default=None)
@@ -128,7 +128,7 @@ def fitting(accidents: Sequence[Candidate], kind: str) -> list[Candidate]:
 
 
 def _rank(accident: Candidate, kind: str) -> int:
-    """Return how well an accident matches a kind: 1 is best, and 0 not at all."""
+    """Rank how well a deletion matches `kind`, where 1 is best and 0 is no match."""
     if kind:
         matching, similar = _FITTING[kind]
         if accident.kind in matching:
@@ -142,17 +142,19 @@ def _rank(accident: Candidate, kind: str) -> int:
 
 
 def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> Selection | None:
-    """Select the accident that `before:KIND` means, or with no kind `latest`; None if none fits.
+    """Select the deletion for `before:KIND`, or for `latest` if `kind` is empty.
+
+    Return None if no deletion matches.
 
     Raises:
-        ArchiveError: `archive.moment`: several fit.
+        ArchiveError: `archive.moment` if several deletions match.
     """
     matches = fitting(accidents, kind)
     if not matches:
         return None
     unsettled = [accident for accident in matches if accident.is_unsettled]
     if kind == "flush" or not (kind or names_queues):
-        chosen = matches[-1]  # even if it is undone: the same command must not undo another
+        chosen = matches[-1]  # even if already restored, so that reruns are idempotent
     elif len(unsettled) > 1:
         raise _several_fit(unsettled)
     else:
@@ -164,7 +166,7 @@ def single(accidents: Sequence[Candidate], kind: str, *, names_queues: bool) -> 
 
 
 def _with_doubtful(chosen: Candidate, nearby: Sequence[Candidate]) -> list[Candidate]:
-    """Add the removals and unexplained jobs near an accident, which the plan has to count."""
+    """Add nearby removals and unexplained losses, so that the plan can count them."""
     doubtful = (accident for accident in nearby if not accident.is_certain)
     return [chosen, *(accident for accident in doubtful if accident is not chosen)]
 

@@ -1,9 +1,9 @@
-"""Finds the jobs that accidents and restarts took in the replication archive, and exports them.
+"""Finds and exports jobs lost to deletions or restarts, using the replication stream.
 
-It needs the archive and a scratch server, but not the live one: docs/restore.md.
+This needs the backup and a temporary server, but not the live server. See docs/restore.md.
 
-An accident is a bulk deletion of jobs. A chain is a snapshot and the unbroken replication stream
-after it, stored in segments. A gap lies between two chains.
+A chain is a snapshot plus the continuous replication stream after it, stored in segments. A gap is
+the time between two chains.
 """
 
 import re
@@ -62,15 +62,15 @@ class UndoRequest:
     """Empty selects all queues. A `db` of None matches the name in every database."""
     policy: Policy = field(default_factory=Policy)
     server: str | None = None
-    """The scratch server's program; None picks an installed one that reads the snapshot."""
+    """The temporary server's binary, or None to use a compatible installed one."""
     only: bool = False
-    """Whether only the first accident after the point is undone."""
+    """Whether to restore only the first deletion after the restore point."""
     db: int | None = None
     """Limits the recovery to one database; None means all."""
     eviction: range | None = None
     """If set, only the keys that were evicted in this period are restored."""
     started_empty: bool = False
-    """As in `Request`."""
+    """Whether the server is known to have restarted with no data."""
 
 
 class _Span(Struct, frozen=True):
@@ -81,7 +81,7 @@ class _Span(Struct, frozen=True):
     time_ms: int = 0
 
     def read(self, store: Store, tell: Tell, doing: str) -> Iterator[Segment]:
-        """Yield its segments, each checked against the one before."""
+        """Yield the segments in this span, verifying that each follows the previous one."""
         stored = self.chain.segments
         passed = sum(
             entry.place.offset <= self.offset or entry.place.time_ms <= self.time_ms
@@ -104,15 +104,15 @@ class _Span(Struct, frozen=True):
 
 
 class Search:
-    """Follows the queues from a point to the end of the archive.
+    """Searches for lost jobs from a restore point to the end of the backup.
 
     Every method raises `SturdisError` as `run.restore` does.
 
     Args:
-        request: The queues and the point.
-        folder: Takes temporary files.
-        tell: Called with the progress.
-        scratch: Runs the scratch server; None runs it on this machine.
+        request: The queues and the restore point.
+        folder: The directory for temporary files.
+        tell: Called with progress updates.
+        scratch: Starts the temporary server. Defaults to running it locally.
     """
 
     def __init__(
@@ -134,8 +134,8 @@ class Search:
         """Return the losses of each queue.
 
         Args:
-            live: The server, if the archive has not followed it until now.
-            positions: Of the accidents in the stream, undo only those that begin here.
+            live: The live server, if the backup has not caught up with it.
+            positions: If given, restore only the deletions that start at these positions.
         """
         for before, span in zip([None, *self._spans], self._spans, strict=False):
             if before:
@@ -147,7 +147,7 @@ class Search:
                 named = (event for event in candidates if event.position in positions)
                 events = self._choose(named, span.chain)
             if any(history.has_lost for history in self.replay.histories.values()):
-                followed = span  # from its start: lost jobs may have come back
+                followed = span  # replay it all, as lost jobs may have been restored
             elif events:
                 followed = _Span(span.chain, min(event.offset for event in events))
             else:
@@ -165,7 +165,7 @@ class Search:
         advice: str = OTHER_TMPDIR,
         target: Link | None = None,
     ) -> None:
-        """Write the jobs to restore into `target` to a new file. `advice` is for a failure."""
+        """Write the restorable jobs to a new export file. `advice` is shown if writing fails."""
         earlier = (
             Conflict(queue, to_text(loss.job.id), to_text(loss.new_id), loss.job.state)
             for queue, history in self.replay.histories.items()
@@ -260,7 +260,7 @@ class Search:
 
     @cached_property
     def _certain_restarts(self) -> list[losses.Loss]:
-        """The open losses that certainly happened in a gap."""
+        """Unresolved losses that are known to have occurred during a backup gap."""
         open_losses = shrinkage.reviewed(self._store).losses
         return [loss for loss in open_losses if loss.cause == "restart" and not loss.unknown]
 
@@ -272,7 +272,7 @@ class Search:
         return (event for event in events if self._scope.covers(event.db, event.base))
 
     def _choose(self, events: Iterator[Event], chain: Chain) -> list[Event]:
-        """Return the events that are undone."""
+        """Select and return the deletion events to restore."""
         start = len(self._undone)
         if period := self._request.eviction:
             acknowledged = review.Acknowledged(self._store, chain.name)
@@ -311,9 +311,10 @@ def find(
 def stored_queues(
     address: str, expected: Sequence[Queue], server: str | None, tell: Tell
 ) -> Iterator[set[Queue]]:
-    """Yield the queues that an archive has had: those of its stream, and of each chain's start.
+    """Yield the queues found in the backup's stream and in each chain's first snapshot.
 
-    The stream comes first, since it needs no scratch server; it suffices if it has all `expected`.
+    The stream is searched first because it needs no temporary server, and is sufficient if it
+    contains all `expected` queues.
     """
     store, scratch = open_store(address), local_scratch(address, server, tell)
     restorable, _unopened = encryption.searchable(store, segments.chains(store))
@@ -341,7 +342,7 @@ def stored_queues(
 
 
 def local_scratch(store: str, server: str | None, tell: Tell) -> Scratch:
-    """Return a function that runs a scratch server on this machine."""
+    """Return a function that starts a temporary server on this machine."""
 
     @contextmanager
     def scratch(position: AtOffset) -> Iterator[Link]:
@@ -370,7 +371,7 @@ def _spans(store: Store, chains: Sequence[Chain], since: AtTime | AtOffset) -> l
 
 
 def _file_name(events: Sequence[Event]) -> str:
-    """Return a file id that is stable for an accident, so that restore marks match on reruns."""
+    """Return a stable file ID for a deletion, so that restore markers match on reruns."""
     last = ([event for event in events if event.kind != "remove"] or events)[-1:]
     return losses.file_of(last[0].history, last[0].end) if last else losses.file_of("", 0)
 

@@ -1,4 +1,4 @@
-"""Judges the jobs that are missing after a rollback, in a queue whose events do not show runs."""
+"""Classifies jobs missing after a rollback, for queues without a usable event history."""
 
 from collections.abc import Iterable
 
@@ -12,10 +12,10 @@ from sturdis.model.bullmq.queues import DELAY_UNIT, FINISHED
 
 
 class Untraced(Struct):
-    """IDs of missing jobs that the rollback may not have taken."""
+    """IDs of missing jobs that may have survived the rollback."""
 
     kept: set[bytes] = set()
-    """The server came back with these, so they have run or were removed since."""
+    """Jobs that survived the rollback, and so have since run or been removed."""
     may_have_run: set[bytes] = set()
 
 

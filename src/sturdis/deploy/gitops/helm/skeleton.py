@@ -64,10 +64,10 @@ _FIELD = re.compile(r"<<value:(\w+)>>@?")
 """Matches the placeholder of a Helm value. A trailing @ marks an image pinned by digest."""
 
 _OPTIONAL = re.compile(r'( *\w+:) "<<value:(\w+)\?>>"')
-"""A line that is left out if its field is empty."""
+"""Matches a line that is omitted when its field is empty."""
 
 _ITEMS = re.compile(r'( *-) key: "<<value:(\w+)\*>>"')
-"""A line that stands for the items of a list."""
+"""Matches a placeholder line that expands to the items of a list."""
 
 _COMMENT = re.compile(r"( *# )(<<value:maxmemoryText>>.*)")
 """The comment on maxmemory in redis.conf, whose line breaks depend on the numbers in it."""
@@ -154,7 +154,7 @@ def _switches(spec: Spec) -> Iterator[str]:
 
 
 def _texts(manifests: Mapping[Variant, Manifest], spec: Spec) -> dict[Variant, str]:
-    """Return the YAML of each variant of an object; most are equal, and are written once."""
+    """Return the YAML for each variant of an object, rendering identical variants only once."""
     distinct = {repr(manifest): manifest for manifest in manifests.values()}
     texts = {key: _text(manifest, spec) for key, manifest in distinct.items()}
     return {variant: texts[repr(manifest)] for variant, manifest in manifests.items()}
@@ -177,7 +177,7 @@ def _text(manifest: Manifest, spec: Spec) -> str:
 
 
 def _unwrapped(conf: str, spec: Spec) -> str:
-    """Return redis.conf with the comment on maxmemory on one line."""
+    """Return redis.conf with the maxmemory comment joined into a single line."""
     directives = redis_conf.directives(marked(spec), redis_conf.ServerSetup("", "", 0))
     directive = next(candidate for candidate in directives if candidate.name == "maxmemory")
     wrapped = str(directive).partition("# Source:")[0]
@@ -196,5 +196,5 @@ def _fill(line: str) -> str:
         text = f'printf "{_FIELD.sub("%s", match[2])}" {fields}'
         return f'{match[1]}{{{{ {text} | wrapWith {redis_conf.COMMENT_WIDTH} "\\n{match[1]}" }}}}'
     line = _FIELD.sub(r"{{ .\1 }}", re.sub(r"\{(?=\{|<<)", '{{ "{" }}', line))
-    # A following `{{-` would trim white space that a script or a blank line has.
+    # Stop a following `{{-` from trimming significant whitespace in scripts or blank lines.
     return line if line and not line[-1].isspace() else f'{line}{{{{ "" }}}}'

@@ -1,4 +1,4 @@
-"""The settings of the spec that the chart takes as values, and their JSON Schema."""
+"""The config settings exposed as Helm values, and their JSON Schema."""
 
 from typing import Any
 
@@ -23,13 +23,13 @@ KEYS = (
     "monitoring.thresholds.waitingJobs",
     "failover.longestScriptSeconds",
 )  # fmt: skip
-"""The chart's values. Each has the name and the meaning of a key of the spec."""
+"""The chart's values, each with the same name and meaning as in sturdis.yaml."""
 
 NEVER_NULL = (*IMAGES, "access.passwordSecret")
 """Values that cannot be null, since that would remove the server's password or a workload."""
 
 DIALECT = "http://json-schema.org/draft-07/schema#"
-"""The newest JSON Schema draft that every Helm 3 reads."""
+"""The newest JSON Schema draft supported by all Helm 3 versions."""
 
 Schema = dict[str, Any]
 
@@ -44,7 +44,7 @@ def defaults(spec: Spec) -> overrides.Settings:
 
 
 def schema() -> Schema:
-    """Return values.schema.json, which has the spec's constraints and refuses other keys."""
+    """Return values.schema.json, which enforces config constraints and rejects unknown keys."""
     whole = msgspec.json.schema(Spec)
     root = _section_schema(_inlined(whole["$defs"]["Spec"], whole["$defs"]), "")
     root["properties"] |= {
@@ -56,7 +56,7 @@ def schema() -> Schema:
 
 
 def _inlined(node: Any, definitions: Schema) -> Any:
-    """Return a schema without references, and without defaults: those are in the spec."""
+    """Inline a schema's references and drop its defaults, which come from the config."""
     if isinstance(node, list):
         return [_inlined(item, definitions) for item in node]
     if not isinstance(node, dict):
@@ -68,7 +68,7 @@ def _inlined(node: Any, definitions: Schema) -> Any:
 
 
 def _section_schema(section: Schema, prefix: str) -> Schema:
-    """Return the schema of a section with only those keys that are values."""
+    """Return a section's schema, limited to the keys exposed as Helm values."""
     properties = {}
     for name, schema in section["properties"].items():
         key = f"{prefix}{name}"

@@ -8,7 +8,7 @@ Variant = frozenset[str]
 """A combination of boolean template fields (switches), as the set of those that are true."""
 
 Line = tuple[str, frozenset[Variant]]
-"""A line, and the variants that have it."""
+"""A line of text and the set of variants that contain it."""
 
 
 def every_variant(switches: Sequence[str]) -> list[Variant]:

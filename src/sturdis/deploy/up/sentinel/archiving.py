@@ -17,7 +17,9 @@ from sturdis.model.address import Address
 
 
 class GroupArchive:
-    """One archive for the whole group, across failovers. It is recorded under the first server.
+    """A single backup for a Sentinel group that continues across failovers.
+
+    It is recorded under the first server.
 
     Raises:
         UsageError: `usage.store`.
@@ -37,7 +39,7 @@ class GroupArchive:
             segments.begin_archive(self.store)
 
     def start(self, group: Group, find_master: Callable[[], Address]) -> None:
-        """Start the archiver, unless it runs."""
+        """Start the backup process if it is not already running."""
         if self._samples is not None:
             return
         first = group.address(group.servers[0])

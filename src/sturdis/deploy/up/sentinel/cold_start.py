@@ -1,4 +1,4 @@
-"""Elects the master of a stopped deployment on this machine, by the files of its servers."""
+"""Elect the master of a stopped local deployment by comparing the servers' data files."""
 
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
@@ -18,14 +18,14 @@ from sturdis.model.render import sentinel_conf
 
 @dataclass(frozen=True)
 class ElectedData:
-    """Identifies the data for which a server was elected, to check it again after the start."""
+    """A fingerprint of the elected server's data, to be verified after startup."""
 
     holding: Holding
     closed_files: Mapping[str, tuple[int, bytes]]
-    """Fingerprints of the AOF files no longer appended to, whose replacement the position hides."""
+    """Fingerprints of the closed AOF files, since replacing one leaves the position unchanged."""
 
     def is_in(self, folder: Path) -> bool:
-        """Return whether a server's folder still has the elected data; later writes may follow."""
+        """Return whether a directory still holds the elected data, possibly with later writes."""
         if self.holding.state == "empty":
             return True
         if stored.closed_files(folder) != self.closed_files:
@@ -35,7 +35,7 @@ class ElectedData:
 
 @dataclass(frozen=True)
 class Outcome:
-    """The result of an election; servers are counted from 0."""
+    """The result of an election. Server indexes are zero-based."""
 
     holdings: Sequence[Holding]
     source: int
@@ -43,7 +43,7 @@ class Outcome:
     master: int
     """Equal to `source`, unless that cannot run and another server starts with a copy."""
     surprise: str
-    """Why the previous master does not simply continue; empty if it does."""
+    """The reason for a forced or changed master, or empty if the previous one continues."""
     data: ElectedData | None = None
 
     def covers(self, number: int) -> bool:
@@ -60,7 +60,7 @@ def elect(
     unloadable: Mapping[str, str],
     promote: str | None,
 ) -> Outcome:
-    """Decide which server starts as master; nothing is changed.
+    """Decide which server starts as master, without modifying anything.
 
     Args:
         path: The deployment's folder.

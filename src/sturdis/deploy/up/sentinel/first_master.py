@@ -1,4 +1,4 @@
-"""How earlier releases chose the first master; `model/aof/election.py` replaces it."""
+"""Legacy selection of the initial master, superseded by `model/aof/election.py`."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,7 @@ class Evidence(Struct, frozen=True):
     """The state of a stopped server's data files."""
 
     written: float = 0.0
-    """When its files were written last, in seconds since 1970."""
+    """The last modification time of the files, as a Unix timestamp."""
     is_empty: bool = True
     """Whether the files contain no keys."""
 
@@ -17,8 +17,8 @@ class Evidence(Struct, frozen=True):
 def choose(found: Sequence[Evidence], known: int | None) -> int:
     """Return the index of the server that should become master.
 
-    An empty server is never chosen if another one has data. The times of files only decide where
-    nothing better is known: a replica may rewrite old data.
+    An empty server is never chosen if another has data. Modification times are only a last resort,
+    because a replica may rewrite old data.
 
     Args:
         found: What each server has.

@@ -38,12 +38,12 @@ from sturdis.model.render.sentinel_conf import Peer, SentinelSetup
 from sturdis.model.servers import REDIS_PORT, Offer
 
 ASKED_EVERY = 1.0
-"""Seconds between repeated SIGTERMs to a process that a killed `up` left running."""
+"""Seconds between repeated SIGTERMs to an orphaned process."""
 
 
 @dataclass(frozen=True)
 class Group:
-    """The processes of a deployment, none of which runs yet."""
+    """The servers and sentinels of a local deployment, prepared but not yet started."""
 
     servers: Sequence[Member]
     sentinels: Sequence[Member]
@@ -55,28 +55,28 @@ class Group:
     password_file: Path
     events: "SimpleQueue[GroupEvent]"
     stopping: threading.Event
-    """Set when the deployment ends: a server that ended needs no new master then."""
+    """Set on shutdown, so that stopped servers do not wait for a new master."""
     watch: MasterWatch = field(default_factory=lambda: MasterWatch(Address(LOOPBACK)))
     program: str | None = None
-    """The path of the members' server program."""
+    """The path of the server binary."""
     longest_script: int = 0
-    """Seconds for which the master may be busy."""
+    """Maximum time in seconds that a script may keep the master busy."""
     elected_for: ElectedData | None = None
 
     def address(self, member: Member) -> Address:
-        """Return where a member answers, with the password."""
+        """Return a member's address, including the password."""
         return Address(member.at.host, member.at.port, password=self.password)
 
 
 @dataclass(frozen=True)
 class Site:
-    """The state of one `up` that is kept when all members restart to elect a new master."""
+    """State that is preserved when all members restart to elect a new master."""
 
     path: Path
     events: "SimpleQueue[GroupEvent]" = field(default_factory=SimpleQueue)
     notify: Callable[[Notice], None] = lambda _notice: None
     unloadable: dict[str, str] = field(default_factory=dict)
-    """Why a server that was elected could not load its data, by its name."""
+    """Maps each elected server that failed to load its data to the reason."""
     folders: dict[str, DataFolder] = field(default_factory=dict)
     """The open data folders. They stay locked, as a killed server's child may still hold a lock."""
     locks: ExitStack = field(default_factory=ExitStack)
@@ -125,7 +125,7 @@ def prepare(request: UpRequest, stack: ExitStack, site: Site | None = None, why:
 
 
 def folder_of(request: UpRequest, stack: ExitStack) -> Path:
-    """Return the folder of the deployment; `stack` removes an ephemeral one."""
+    """Return the deployment's directory. An ephemeral one is removed when `stack` closes."""
     if request.ephemeral:
         with data_folder.refusing(Path(tempfile.gettempdir())):
             return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="sturdis-")))
@@ -162,7 +162,7 @@ def _open_members(
 
 
 def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source: str) -> Offer:
-    """Return the program that wrote the data of `source`, or else that of another server."""
+    """Return the binary that wrote the data of `source`, falling back to another server's."""
     opened = [folders[name] for name in (source, *members.SERVERS) if name in folders]
     known = (folder for folder in opened if not folder.fresh and folder.record() is not None)
     offer = deployment.choose_server(request, next(known, opened[0]))
@@ -172,9 +172,9 @@ def _choose_server(request: UpRequest, folders: Mapping[str, DataFolder], source
 
 
 def _opened(path: Path, stack: ExitStack) -> DataFolder:
-    """Open a member's folder, first stopping any process that a killed `up` left there.
+    """Open a member's directory, first stopping any orphaned process that uses it.
 
-    Sentinels are opened before servers, so that they promote none of those that end.
+    Sentinels are handled first, so that they cannot promote a server that is being stopped.
     """
     folder = data_folder.open_folder(path, adopt=True)
     if folder.left_behind is not None:
@@ -198,7 +198,7 @@ def _terminate(process: Adopted) -> None:
 
 @dataclass(frozen=True)
 class _MemberFactory:
-    """Makes the members of a deployment."""
+    """Creates the servers and sentinels of a deployment."""
 
     request: UpRequest
     site: Site
@@ -261,7 +261,7 @@ class _MemberFactory:
         me = self.parts.sentinels[members.SENTINELS.index(folder.path.name)]
 
         def write_conf(life: int) -> None:
-            # Without its settings a sentinel would listen everywhere, and ask for no password.
+            # Without its config, a sentinel would listen on all interfaces with no password.
             if folder.recreate() or life == 1 or not self._is_intact(folder.conf):
                 deployment.remember(folder, self.offer)
                 folder.write_conf(sentinel_conf.sentinel_conf(self._setup(folder, me)))

@@ -32,7 +32,7 @@ SERVERS = 3
 SENTINELS = 3
 
 SENTINEL_PORTS = 20_000
-"""Distance from a server's port to its sentinel's: 6379 and 26379 are the usual ones."""
+"""Offset from a server's port to its sentinel's port, as in 6379 and 26379."""
 
 IS_REPLICA = holdings.IS_REPLICA
 
@@ -51,12 +51,12 @@ class Parts(Struct, frozen=True):
 
 
 def server_folder(path: Path, number: int) -> Path:
-    """Return the data folder of a server, counted from 0."""
+    """Return the data directory of the server with the given zero-based index."""
     return path / f"server-{number + 1}"
 
 
 def sentinel_folder(path: Path, number: int) -> Path:
-    """Return the folder of a sentinel, counted from 0."""
+    """Return the directory of the sentinel with the given zero-based index."""
     return path / f"sentinel-{number + 1}"
 
 
@@ -145,7 +145,7 @@ def _arranged(name: str, port: int) -> Parts:
 
 
 def open_password(path: Path, wanted: str | None) -> str:
-    """Return the deployment's password. A new one gets `wanted`, or a random password.
+    """Return the stored password, initializing it to `wanted` or a random value if missing.
 
     Raises:
         AccessError: `access.denied`: it has another than `wanted`. `access.unreadable`.
@@ -170,7 +170,7 @@ def open_password(path: Path, wanted: str | None) -> str:
 def evidence(folder: Path) -> Evidence:
     """Return when a stopped server's AOF was last written, and whether it is empty.
 
-    Data that is damaged counts: the server's start reports that.
+    Damaged data is treated as non-empty, so the damage is reported when the server starts.
     """
     parts = folder / AOF_FOLDER
     try:
@@ -214,7 +214,7 @@ def set_aside(folder: Path) -> None:
 
 
 def hand_over(giver: Path, taker: Path) -> None:
-    """Move the data of one server to another, whose own is set aside.
+    """Move one server's data to another server, setting the recipient's data aside first.
 
     Raises:
         DataError: `data.not_writable`.

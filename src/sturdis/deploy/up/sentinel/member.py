@@ -39,14 +39,14 @@ GroupEvent = Reported | Over | StopRequested | CommandExited
 
 
 class Member:
-    """One process of a deployment.
+    """A supervised server or sentinel process.
 
     Args:
-        name: Its folder's name.
-        at: Where it answers.
-        host: Runs it.
-        limits: Its time limits.
-        events: Receives what happens to it.
+        name: The name of the member's directory.
+        at: The member's address and description.
+        host: The runner for the member's process.
+        limits: The supervisor's timeouts.
+        events: The queue that receives the member's events.
     """
 
     def __init__(
@@ -65,12 +65,15 @@ class Member:
         self.is_ready = False
         """Whether the member has been ready at least once."""
         self.is_over = True
-        """Whether the member has ended for good, or was never started."""
+        """Whether the member has stopped permanently or was never started."""
         self.trouble = ""
-        """The error code of its last failed start; empty once it is ready."""
+        """The error code of the last failed start, cleared once the member is ready."""
 
     def start(self) -> None:
-        """Start its supervisor thread, which does all restarts: a server dies with its thread."""
+        """Start the supervisor thread.
+
+        That thread performs all restarts, because a server exits with the thread that spawned it.
+        """
         self.is_over = False
         threading.Thread(target=self._run, daemon=True).start()
 
@@ -83,15 +86,15 @@ class Member:
         self._host.act(KillServer())
 
     def fence(self) -> None:
-        """Make sure that its process never executes another instruction.
+        """Ensure that the member's process never executes another instruction.
 
-        Servers do not handle this signal. It ends a running process at once, and a stopped one at
-        the moment that it is continued.
+        Servers do not handle SIGVTALRM. It terminates a running process immediately, and a
+        suspended process as soon as it is resumed.
         """
         self._host.send(signal.SIGVTALRM)
 
     def cpu_ticks(self) -> int | None:
-        """Return the processor time that its process has used; None: not known."""
+        """Return the CPU time used by the member's process, or None if unknown."""
         return self._host.cpu_ticks()
 
     def _run(self) -> None:

@@ -1,4 +1,4 @@
-"""Follows the servers and sentinels of a running deployment: who is master, and who could be.
+"""Track the current master and the failover candidates of a local Sentinel deployment.
 
 A stamp is a counter that is written to the master and replicated, so that each server's files show
 how recent they are. In an election, `up` stops all servers and starts the one with the newest data
@@ -37,7 +37,7 @@ class Monitor:
         }
         self.master = group.master
         self._lost: dict[Member, float] = {}
-        """When the master ended or was fenced, by the monotonic clock."""
+        """Monotonic time at which the master exited or was fenced."""
         self._has_ended = False
 
     def start(self) -> None:
@@ -54,7 +54,7 @@ class Monitor:
             link.close()
 
     def lose_master(self) -> None:
-        """Note that the master's process has ended."""
+        """Record that the master process has exited."""
         self._has_ended = True
         self._lost.setdefault(self.master, time.monotonic())
 
@@ -68,17 +68,17 @@ class Monitor:
             self._lost.setdefault(master, time.monotonic())
 
     def has_elected_data(self, folder: Path) -> bool:
-        """Return whether the elected master has loaded the data that it was elected for."""
+        """Return whether the master loaded the same data that it had during the election."""
         data = self._group.elected_for
         if data is None or data.is_in(folder):
             return True
-        # A server may replace its files by a rewrite as soon as it has loaded a long increment.
+        # A server may rewrite its AOF immediately after loading a large incremental file.
         info = replies.parse(replies.text(self._call(self.master, "INFO", "persistence") or b""))
         stamp = find_stamp(self._call(self.master, *stamps.READ))
         return replies.number(info, "aof_rewrites") > 0 and stamp == data.holding.stamp
 
     def is_replicated(self) -> bool:
-        """Return whether each replica that can run has all data, and may be promoted."""
+        """Return whether every runnable replica is fully synced and eligible for promotion."""
         infos = [self._replication(member) for member in self._replicas() if not member.trouble]
         return all(_has_all_data(info) and info.get("slave_priority") != "0" for info in infos)
 
@@ -90,14 +90,14 @@ class Monitor:
         return len(runnable) < QUORUM or all(answer.startswith("OK") for answer in answers)
 
     def allow_promotion(self) -> None:
-        """Let the sentinels promote replicas that have all data."""
+        """Make fully synced replicas eligible for promotion."""
         for member in self._replicas():
             info = self._replication(member)
             if _has_all_data(info) and info.get("slave_priority") == "0":
                 self._call(member, "CONFIG", "SET", "replica-priority", PROMOTABLE)
 
     def follow_failover(self) -> float | None:
-        """Adopt the master that the sentinels name.
+        """Switch to the master reported by the sentinels.
 
         Returns:
             Seconds since the last master was lost, or 0; None: the master is the same.
@@ -136,7 +136,7 @@ class Monitor:
             self._group.watch.down_after = min(settings) / 1000
 
     def why_elect(self) -> str:
-        """Return why an election must replace a lost master; empty if the sentinels can."""
+        """Return why an election is needed to replace the master, or an empty string."""
         lost = self._lost.get(self.master)
         if lost is None:
             return ""
@@ -152,7 +152,7 @@ class Monitor:
         return ""
 
     def kill_silent(self) -> None:
-        """Kill the servers that would not react to a request to stop."""
+        """Kill unresponsive servers, since they would ignore a stop request."""
         for member in self._group.servers:
             if not self._replication(member):
                 member.kill()
@@ -166,7 +166,7 @@ class Monitor:
         return master_stamp is None or (replica_stamp is not None and replica_stamp >= master_stamp)
 
     def _named(self) -> Member | None:
-        """Return the master that the sentinels name."""
+        """Return the current master according to the sentinels."""
         name = self._group.addresses.master_name
         views = (
             sentinels.ask_master(partial(self._call, sentinel), name)
@@ -182,7 +182,7 @@ class Monitor:
         return replies.parse(replies.text(self._call(member, "INFO", "replication") or b""))
 
     def _call(self, member: Member, *words: str | int) -> Reply:
-        """Return a member's reply; None: it does not run or answer."""
+        """Send a command to a member and return the reply, or None if it is unavailable."""
         if member.is_over:  # Another program may be listening on its port.
             return None
         try:
@@ -193,7 +193,7 @@ class Monitor:
 
 
 def is_port_free(member: Member) -> bool:
-    """Return whether a member that does not run could listen on its port."""
+    """Return whether a stopped member's port is available."""
     try:
         ports.claim(member.at.port, option="--port")
     except PortError:
@@ -204,6 +204,6 @@ def is_port_free(member: Member) -> bool:
 def _has_all_data(info: Mapping[str, str]) -> bool:
     """Return whether a replica has completed its sync and is connected to its master.
 
-    `master_sync_in_progress` is also 0 before a sync has begun, so only the link status tells.
+    This checks the link status, because `master_sync_in_progress` is also 0 before a sync starts.
     """
     return info.get("role") == "slave" and info.get("master_link_status") == "up"

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Publication:
-    """The master's metrics endpoint, and its entry in the registry of running `up` processes.
+    """Manages the master's metrics endpoint and its entry in the local server registry.
 
     Raises:
         PortError: The port of the metrics cannot be listened on.

@@ -36,13 +36,13 @@ from sturdis.model.address import MASTER_NAME_VARIABLE, SENTINELS_VARIABLE
 Notify = Callable[[Notice | ArchiveNotice], None]
 
 RETRY_SECONDS = 5.0
-"""Time until a member that could not run is tried again."""
+"""Delay before retrying a member that failed to start."""
 
 STARTING_EVERY = 0.1
 """Poll interval in seconds during startup, until all replicas are in sync."""
 
 EVERY = 0.5
-"""Poll interval in seconds afterwards."""
+"""Poll interval in seconds after startup."""
 
 
 def up(request: UpRequest, notify: Notify) -> int:
@@ -91,7 +91,7 @@ def _serialized(notify: Notify) -> Notify:
 
 
 class _Run:
-    """One run of a deployment; `elect` prepares all members anew after they were stopped."""
+    """Runs a Sentinel deployment, calling `elect` to rebuild the group after stopping it."""
 
     def __init__(
         self,
@@ -110,14 +110,14 @@ class _Run:
         self._command = CommandBeside(command, {})
         self._has_served = False
         self._command_running = False
-        """Whether the command runs."""
+        """Whether the user's command is running."""
         self._status: int | None = None
         """The exit status; None until shutdown begins."""
         self._error: SturdisError | None = None
         self._election = ""
-        """Why all members must stop for an election; empty: they go on."""
+        """The reason for a pending election, or empty if none is needed."""
         self._retries: dict[Member, float] = {}
-        """When members that could not run are tried again, by the monotonic clock."""
+        """Monotonic time of the next retry for each member that failed to start."""
 
     def run(self) -> int:
         """Run the deployment until it is stopped, and return the exit status.
@@ -143,7 +143,7 @@ class _Run:
         return 128 - status if status < 0 else status
 
     def _serve(self) -> None:
-        """Start all members, and go on until the end or an election.
+        """Start all members and run until shutdown or the next election.
 
         The command starts as soon as a failover is possible.
         """
@@ -171,7 +171,7 @@ class _Run:
         self._wait_until(lambda: False, EVERY)
 
     def _check_master(self) -> None:
-        """Call another election unless the master loaded its data. No replica has synced yet."""
+        """Request a new election if the master lacks the expected data, before replicas sync."""
         name = self._group.master.name
         if self._should_continue and not self._monitor.has_elected_data(self._site.path / name):
             self._site.unloadable[name] = (
@@ -204,7 +204,7 @@ class _Run:
         self._command_running = True
 
     def _stop_all(self) -> None:
-        """Stop the sentinels before they promote anybody, and the master before its replicas."""
+        """Stop the sentinels first to prevent a failover, then the master, then the replicas."""
         group, master = self._group, self._monitor.master
         group.stopping.set()
         if self._election:
@@ -232,7 +232,7 @@ class _Run:
                     self._handle(event)
 
     def _wait_until(self, holds: Callable[[], bool], every: float = STARTING_EVERY) -> None:
-        """Handle events and poll until `holds()` is true, an election is due, or the run ends."""
+        """Process events until the condition is met, an election is due, or the run ends."""
         while self._should_continue and not holds():
             try:
                 self._handle(self._group.events.get(timeout=every))
@@ -258,7 +258,7 @@ class _Run:
                 self._report(member, notice)
 
     def _failed(self, member: Member, error: SturdisError | None) -> None:
-        """Go on without a member that cannot run, unless it was elected and never started."""
+        """Schedule a retry for a failed member, unless it is a master that never became ready."""
         if error is None:
             self._status = 0
             return

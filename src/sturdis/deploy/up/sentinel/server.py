@@ -1,4 +1,4 @@
-"""Prepares each start of a server in a Sentinel deployment: its master, and a data backup.
+"""Prepare a Sentinel member for startup by choosing its master and backing up its data.
 
 A stamp is a replicated counter that shows how recent a server's data is. In an election, `up`
 compares the stopped servers and starts the one with the newest data as master.
@@ -33,7 +33,7 @@ EVERY = 0.1
 """Seconds between polls for the current master."""
 
 PROOF_SECONDS = 1.0
-"""Longest wait for a stamp which shows that the master has all of this server's data."""
+"""How long to wait for a stamp confirming that the master has all of this server's data."""
 
 
 @dataclass(frozen=True)
@@ -48,17 +48,17 @@ class ReplicatedServer:
     server: Server
     folder: DataFolder
     setup: ServerSetup
-    """Its settings, except those for replication."""
+    """The server's settings, excluding replication."""
     sentinels: SentinelLinks
     stopping: threading.Event
-    """Ends the wait for a master."""
+    """Set to cancel the wait for a master."""
     watch: MasterWatch | None = None
     on_kept: Callable[[Kept], None] = lambda _kept: None
     elected: threading.Event = field(default_factory=threading.Event)
-    """Set while its next start is prepared by an election."""
+    """Set when an election has already configured the next start."""
 
     def copy_from(self, master: tuple[str, int] | None) -> None:
-        """Write its redis.conf as a replica of `master`, or as a master if that is None.
+        """Write redis.conf to replicate from `master`, or to run as master if it is None.
 
         Raises:
             DataError: `data.not_writable`.
@@ -77,7 +77,7 @@ class ReplicatedServer:
             self.on_kept(Kept(path, str(holding), removed))
 
     def before_start(self, life: int) -> GuardResult | None:  # noqa: ARG002  the host passes it
-        """Prepare a start; return what was repaired in its data.
+        """Prepare the server for startup and return any repairs made to its data.
 
         Raises:
             DataError: The guard refuses its data, or no copy of it can be kept.

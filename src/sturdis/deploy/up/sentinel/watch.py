@@ -1,6 +1,6 @@
 """Writes position stamps to the master, and fences a master that stops answering.
 
-A stamp records how far the data has come, so that stopped servers can be compared.
+A stamp records the replication progress, so that stopped servers can be compared.
 """
 
 import threading
@@ -24,13 +24,13 @@ STAMP_EVERY = 0.5
 """Seconds between two stamps while there are writes."""
 
 HEAD_START = 0.2
-"""How many seconds before a sentinel could mark it as down a silent master is fenced."""
+"""How long before the sentinels' timeout an unresponsive master is fenced, in seconds."""
 
 REPLY_SECONDS = DOWN_AFTER / 1000 - HEAD_START
-"""Longest wait for one reply of the master."""
+"""Maximum time to wait for a reply from the master."""
 
 LAST_PAUSE = 10_000
-"""Milliseconds for which writes are held back after the last stamp."""
+"""How long writes are paused after the final stamp, in milliseconds."""
 
 
 def find_stamp(reply: Reply) -> Stamp | None:
@@ -44,10 +44,10 @@ def must_fence(silent: float, down_after: float, *, is_idle: bool) -> bool:
     """Return whether a master that has just missed a poll must be fenced.
 
     Args:
-        silent: Seconds since the first question that it has not answered.
-        down_after: The sentinels' setting, in seconds.
-        is_idle: Whether it is known to have used no processor time during the last question, so
-            that it cannot be running a script.
+        silent: Seconds since the first unanswered poll.
+        down_after: The sentinels' failure timeout, in seconds.
+        is_idle: Whether the master used no CPU time during the last poll, which rules out
+            a running script.
     """
     if silent < REPLY_SECONDS or down_after >= SUSPENDED / 1000:
         return False
@@ -64,7 +64,7 @@ class MasterWatch:
         self.stamp: Stamp | None = None
         """The last stamp that a master has acknowledged."""
         self.down_after = DOWN_AFTER / 1000
-        """The sentinels' setting, in seconds."""
+        """The sentinels' `down-after-milliseconds` setting, converted to seconds."""
         self.wanted = threading.Event()
         """Set to request a stamp even if there were no writes."""
         self._closing = threading.Event()
@@ -78,7 +78,7 @@ class MasterWatch:
     def start(
         self, fence: Callable[[Address], None], cpu_ticks: Callable[[], int | None] = lambda: None
     ) -> None:
-        """Begin to watch.
+        """Start the watchdog thread.
 
         Args:
             fence: Called with a master that has been silent for too long.
@@ -108,7 +108,7 @@ class MasterWatch:
                     is_answered = self._stamp(link, is_last=is_last)
                     if is_last:
                         return
-                    if not is_answered:  # to the sentinels, BUSY is no answer either
+                    if not is_answered:  # sentinels also treat BUSY as a failure
                         ticks = None
                         break
             self.is_idle = ticks is not None and ticks == cpu_ticks()

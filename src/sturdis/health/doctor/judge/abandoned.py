@@ -1,4 +1,4 @@
-"""Finds the thousands of unused queues that a queue per order, user or request leaves behind."""
+"""Detect unused queues left behind by creating one queue per order, user or request."""
 
 from collections.abc import Iterator
 
@@ -13,10 +13,10 @@ from sturdis.model.facts import ServerFacts, Unseen
 from sturdis.model.report import Severity
 
 MIN_QUEUES = 1_000
-"""Fewer unused queues cost too little to be reported."""
+"""Minimum number of unused queues worth reporting."""
 
 MIN_QUEUES_READ = 250
-"""Minimum number of unused queues from which their share is extrapolated to the unread queues."""
+"""Minimum number of unused queues needed to extrapolate to queues that were not read."""
 
 NO_EXPIRY = (
     "do not set an expiry on these keys, and do not let the server evict them. That would also "
@@ -29,7 +29,7 @@ ONE_QUEUE = (
 
 
 def unused_queues(activity: ServerActivity) -> list[QueueSamples]:
-    """Return the queues without a worker or an unfinished job; empty unless there are very many."""
+    """Return queues with no workers or unfinished jobs, if there are enough to report."""
     if isinstance(activity.queues, Unseen) or len(activity.queues) < MIN_QUEUES_READ:
         return []
     if isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave":

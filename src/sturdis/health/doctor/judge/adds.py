@@ -1,4 +1,4 @@
-"""Finds adds that left no job: they were ignored, deduplicated, or removed before they ran."""
+"""Detect new jobs that were ignored, deduplicated, or removed before they ran."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ REMOVE_FINISHED = "to free the IDs of future jobs, set removeOnComplete and remo
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield diagnoses and notes on the recent adds of a queue."""
+    """Yield diagnoses and notes about jobs recently added to a queue."""
     history = queue.history or History()
     yield from _ignored(queue, history, activity, commands)
     yield from _dropped(queue, history)
@@ -82,7 +82,7 @@ def _free_ids(queue: QueueSamples, commands: Commands) -> str:
 
 
 def _unaccounted(queue: QueueSamples, history: History, commands: Commands) -> Iterator[str]:
-    """Yield a note if Bull, which records no duplicates, has counted more adds than it has jobs."""
+    """Yield a note if Bull's ID counter exceeds its job count. Bull does not log duplicates."""
     finished = [job for job in (*history.completed, *history.failed) if not job.is_scheduled]
     missing = min(
         sample.counter - sum(sample.counts.values()) for sample in (queue.before, queue.after)

@@ -1,4 +1,4 @@
-"""Commands and phrases that the diagnoses of queues share."""
+"""Shared helpers for formatting commands and text in queue diagnoses."""
 
 from collections.abc import Iterable
 from dataclasses import replace
@@ -30,8 +30,8 @@ def in_database(commands: Commands, db: int | None, verb: str, *words: str) -> s
     if commands.address is None:  # only an address can select a database
         placeholder = replace(commands, address=f"redis://HOST:PORT/{db}", context=None)
         return placeholder.sturdis(verb, *words)
-    target = replace(address.parse(commands.address), db=0, lone_user=False)  # it was printed
-    named = f"{target}{'?db=' if target.path else '/'}{db}"  # an address prints without a 0
+    target = replace(address.parse(commands.address), db=0, lone_user=False)  # Already normalized.
+    named = f"{target}{'?db=' if target.path else '/'}{db}"  # str() omits database 0.
     return replace(commands, address=named).sturdis(verb, *words)
 
 
@@ -47,13 +47,13 @@ def since(activity: ServerActivity, age: float | None) -> float | None:
 
 
 def sentences(*parts: str) -> str:
-    """Join the facts that are not empty, each as a sentence. The last one gets no period."""
+    """Join the non-empty parts as sentences, without a final period."""
     return steps(*parts).replace("\n", ". ")
 
 
 def some(ids: Iterable[str]) -> str:
     """Format ids as a short sorted list, ending with the number of those left out."""
-    # with a line end in it, an id could pass for advice
+    # Escape newlines so that an ID cannot be mistaken for a line of advice.
     return listed(sorted(map(printable, ids)), SHOWN)
 
 
@@ -63,12 +63,12 @@ def jobs_are(count: int) -> str:
 
 
 def as_history(diagnosis: Diagnosis, headline: str) -> Diagnosis:
-    """Return the diagnosis of an error that has stopped, which ranks below present problems."""
+    """Return a copy of the diagnosis marked as resolved, which ranks below active problems."""
     return structs.replace(diagnosis, severity=Severity.MINOR, what=headline, is_over=True)
 
 
 def possible(causes: Iterable[str]) -> str:
-    """Return causes that the evidence cannot tell apart. All of them are always shown."""
+    """Format a list of equally plausible causes, all of which are always shown."""
     first, *others = causes
     if not others:
         return f"{POSSIBLE}: {first}."
@@ -76,6 +76,6 @@ def possible(causes: Iterable[str]) -> str:
 
 
 def likely(cause: str, others: Iterable[str] = ()) -> str:
-    """Return a cause that some evidence favors. Only `--verbose` shows the others."""
+    """Format the most likely cause. The other causes are only shown with `--verbose`."""
     rest = [f"- {other}" for other in others]
     return "\n".join((f"Likely cause: {cause}.", *([LESS_LIKELY, *rest] if rest else ())))

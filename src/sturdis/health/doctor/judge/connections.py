@@ -19,7 +19,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import counted, lasting, printable
 
 POLL_SECONDS = 12
-"""Longest blocking read of a worker with default options, and some tolerance."""
+"""The longest blocking read of a worker with default options, plus a margin."""
 
 TOGETHER_SECONDS = 2
 """Connections whose ages differ by at most this may belong to one worker."""
@@ -28,7 +28,7 @@ WRITES = frozenset({"eval", "evalsha", "exec", "hset", "hmset"})
 """Last commands that identify a producer's connection, or a worker's connection for scripts."""
 
 REPLICA = "S"
-"""The flag of a replica's connection."""
+"""The CLIENT LIST flag for a replica connection."""
 
 
 def is_in_first_read(client: Client) -> bool:
@@ -62,7 +62,7 @@ def reopened_readers(clients: Sequence[Client]) -> list[Client]:
 
 
 def diagnose_timeouts(activity: ServerActivity) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for each queue whose workers give up their blocking read too early."""
+    """Yield a diagnosis for each queue whose workers time out during blocking reads."""
     periods = {reconnect.client.address: reconnect.seconds for reconnect in activity.reconnects}
     cut: dict[str, list[Client]] = {}
     for client in activity.reconnects:
@@ -122,7 +122,7 @@ def _abandoned(queue: Queue, workers: Sequence[Client]) -> Diagnosis:
 
 
 def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
-    """Return the seconds for which a queue's workers have sent nothing; None if one is active."""
+    """Return how long a queue's workers have been silent, or None if any is active."""
     readers = [worker for worker in activity.workers_of(queue.queue) if worker.has_fetched]
     if not readers or queue.history is None or any(worker.blocks for worker in readers):
         return None
@@ -133,7 +133,7 @@ def silence(queue: QueueSamples, activity: ServerActivity) -> float | None:
 
 
 def replica_addresses(activity: ServerActivity) -> list[str]:
-    """Return `host:port` of each connected replica. Archivers, which have port 0, are left out."""
+    """Return `host:port` for each connected replica, excluding backup processes (port 0)."""
     addresses = []
     for number in range(activity.number("connected_slaves")):
         replica = replies.parts(activity.after.get(f"slave{number}", ""))
@@ -160,7 +160,7 @@ def former_master(queue: QueueSamples, activity: ServerActivity) -> str:
         return ""
     newest = min(replicas, key=lambda replica: replica.age or 0)
     age = newest.age or 0
-    # Providers hide REPLICAOF. There, the replica must have come well after the server's start.
+    # Managed providers hide REPLICAOF, so require a replica that connected well after startup.
     if not was_replica and age > activity.number("uptime_in_seconds") - RESYNC_SECONDS:
         return ""
     if history.last_work is not None and history.last_work < age - 1:
@@ -176,7 +176,7 @@ RESYNC_SECONDS = 60
 
 
 def was_never_asked(activity: ServerActivity) -> bool:
-    """Return whether the server's statistics count scripts, but no worker's blocking read."""
+    """Return whether the command statistics show scripts but no blocking reads by workers."""
     called = {name.removeprefix("cmdstat_") for name in activity.after}
     return bool(called & {"eval", "evalsha"}) and called.isdisjoint(WORKERS_WAIT_IN)
 
@@ -185,7 +185,7 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
     """Yield a note if workers are idle and no producer seems to be connected."""
     queues, clients = activity.seen_queues, activity.seen_clients
     served = [queue for queue in queues if activity.workers_of(queue.queue)]
-    # A queue of Bull adds jobs over the connection with which it also processes them.
+    # Bull uses the same connection to add and process jobs.
     if any(queue.after.is_of_bull for queue in served):
         return
     if not served or any(unfinished(queue.after.counts) for queue in queues):
@@ -194,7 +194,7 @@ def missing_producers(activity: ServerActivity) -> Iterator[str]:
         return
     readers = Counter(client.host for client in clients if client.has_fetched)
     writers = Counter(client.host for client in clients if client.command in WRITES)
-    # Fewer writers than readers share a connection, perhaps with producers.
+    # With fewer writers than readers, a connection is shared, possibly with producers.
     if not readers or writers != readers:
         return
     ages = [age for queue in queues if (age := _last_add(queue.history or History())) is not None]
@@ -256,13 +256,13 @@ def uneven_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[st
 
 
 def _by_speed(completed: Sequence[Job]) -> tuple[list[Job], list[Job]]:
-    """Return the jobs of the most common name that took no time, and those that took some."""
+    """Split the jobs with the most common name into instant and normal runs."""
     timed = [job for job in completed if job.started is not None and job.finished is not None]
     names = Counter(job.name for job in timed).most_common(1)
     alike = [job for job in timed if job.name == names[0][0]]
     instant = [job for job in alike if _duration(job) < INSTANT_SECONDS]
     worked = [job for job in alike if _duration(job) >= WORK_SECONDS]
-    # Durations in between are the spread of one processor.
+    # Intermediate durations suggest normal variation within a single processor.
     return (instant, worked) if len(alike) - len(instant) - len(worked) <= 1 else ([], [])
 
 

@@ -24,10 +24,10 @@ WATCH_SECONDS = 6
 """How long connections are polled in total if a worker may be restarting."""
 
 MAX_WATCH_SECONDS = 15
-"""The same limit once a short-lived worker has left: its restart may take several seconds."""
+"""Extended polling limit after a short-lived worker exits, to allow for its restart."""
 
 SHORT_LIFE_SECONDS = 60
-"""A worker that was connected for longer than this before it left is not in a crash loop."""
+"""A worker that stayed connected for longer than this is not in a crash loop."""
 
 SAME_ROUND_SECONDS = 2
 """Jobs that stall or are picked up within this time may belong to one check or one crash."""
@@ -41,7 +41,7 @@ FIND_THE_CRASH = (
 
 
 def diagnose(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis | None:
-    """Return a diagnosis if one worker after another has exited, and jobs are affected."""
+    """Return a diagnosis if workers are exiting repeatedly and jobs are affected."""
     if activity.repeats or queue.after.is_paused:
         return None
     history, signs = queue.history or History(), list(_signs(queue, activity))
@@ -92,11 +92,11 @@ def needs_more_time(activity: ServerActivity, polled_seconds: float = 0) -> bool
 
 
 def short_lives(queue: QueueSamples, activity: ServerActivity) -> list[Departure]:
-    """Return the queue's workers that connected and left one after another, the earliest first."""
+    """Return the workers that connected and disconnected in succession, earliest first."""
     lives: list[Departure] = []
     for departure in activity.departures:
         client = departure.client
-        # Bull 3 gives the name to producers too.
+        # Bull 3 also names producer connections.
         is_worker = client.has_fetched or not queue.after.is_of_bull
         is_ours = client.name.partition(":w:")[0] in queue.queue.worker_names
         is_short = departure.opened - departure.closed < SHORT_LIFE_SECONDS
@@ -107,13 +107,13 @@ def short_lives(queue: QueueSamples, activity: ServerActivity) -> list[Departure
 
 
 def stall_rounds(history: History) -> int:
-    """Return on how many separate occasions jobs stalled recently."""
+    """Count the separate occasions on which jobs stalled recently."""
     ages = sorted(age for age in history.stalls.values() if age < RECENT_SECONDS)
     return bool(ages) + sum(old - new > SAME_ROUND_SECONDS for new, old in pairwise(ages))
 
 
 def _is_harmed(queue: QueueSamples) -> bool:
-    """Return whether jobs suffer. Workers that finish their jobs may come and go as they like."""
+    """Return whether jobs are stuck or stalled. Otherwise, worker restarts are harmless."""
     if queue.after.is_paused or queue.expected.accepted_wait is not None:
         return False
     stalled = queue.after.unlocked or stall_rounds(queue.history or History())
@@ -139,9 +139,10 @@ def _signs(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
 
 
 def _gone_holders(queue: QueueSamples, activity: ServerActivity) -> dict[str, float]:
-    """Return the last job of each worker that holds locks, with its age, if several are gone.
+    """Map each lock holder's latest job to its age, if several lock holders have exited.
 
-    Workers that are killed together also leave locks, but they picked their jobs up together too.
+    Workers killed at the same time also leave locks behind, but their jobs have similar start
+    times.
     """
     history = queue.history or History()
     if isinstance(activity.clients, Unseen) or activity.nameless_workers:
@@ -152,5 +153,5 @@ def _gone_holders(queue: QueueSamples, activity: ServerActivity) -> dict[str, fl
     ages = {job.id: job.started or 0 for job in last_jobs.values()}
     span = max(ages.values()) - min(ages.values())
     is_spread = span > max(SAME_ROUND_SECONDS, 2 * max(history.durations, default=0))
-    # An older lock was renewed, so its worker lived on, or is connected without its name.
+    # An older lock must have been renewed, so its worker kept running or has an unnamed connection.
     return ages if is_spread and max(ages.values()) < SHORT_LIFE_SECONDS else {}

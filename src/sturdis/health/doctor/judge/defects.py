@@ -28,7 +28,7 @@ def with_defects(found: Diagnosis, queue: QueueSamples, activity: ServerActivity
     symptoms, release = list(_symptoms(found, queue, activity)), queue.after.release
     if not symptoms or library_of(queue, activity).client == "python":
         return found  # the known bugs are in BullMQ for Node
-    # Ports of BullMQ write versions of their own.
+    # BullMQ ports use their own version numbers.
     fitting = [defect for symptom in symptoms for defect in releases.with_symptom(release, symptom)]
     if not fitting or not queue.after.major:
         return found
@@ -61,7 +61,7 @@ def _symptoms(
             yield Symptom.DEDUPLICATED
     elif diagnosis.kind == Kind.CHILD_FAILED.value:
         for child in _failed_jobs(activity):
-            if "fpof" in child.options:  # as BullMQ stores the options of a flow
+            if "fpof" in child.options:  # BullMQ's abbreviated flow option names
                 yield Symptom.PARENT_NOT_FAILED
                 return
             if "rdof" in child.options and child.stalls:
@@ -81,6 +81,6 @@ def _of_idle_workers(queue: QueueSamples, activity: ServerActivity) -> Iterator[
 
 
 def _failed_jobs(activity: ServerActivity) -> Iterator[Job]:
-    """Yield the sampled failed jobs of all queues: a child may be in any."""
+    """Yield the sampled failed jobs from all queues, since a child can be in any queue."""
     for queue in activity.seen_queues:
         yield from queue.history.failed if queue.history else ()

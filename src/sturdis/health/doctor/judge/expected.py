@@ -24,7 +24,7 @@ logger = Logger(__name__)
 ONLY_DELAYS = ids_with(Trait.ONLY_DELAYS)
 
 EXPLAINS_A_WAIT = ("workers.", "queue.", "jobs.starved", "jobs.locked", "jobs.looping")
-"""Beginnings of the ids of the findings that say why jobs wait."""
+"""ID prefixes of the findings that explain why jobs are waiting."""
 
 EXPLAINS_A_FAILURE = ids_with(Trait.EXPLAINS_FAILURES)
 
@@ -59,7 +59,7 @@ def obey(
     activity: ServerActivity,
     commands: Commands,
 ) -> Iterator[Diagnosis | str]:
-    """Turn findings that the user expects into notes, and add findings for unmet expectations."""
+    """Downgrade findings that a per-queue rule allows to notes, and report rule violations."""
     wait, ids = longest_wait(queue), set()
     for finding in findings:
         if isinstance(finding, str):
@@ -87,9 +87,10 @@ def obey(
 
 
 def longest_wait(queue: QueueSamples) -> float:
-    """Return for how many seconds the sampled jobs have been ready to run, at most."""
+    """Return the longest time in seconds that any sampled job has been ready to run."""
     history = queue.history or History()
-    # A job that was retried, promoted or released by its children began to wait only then.
+    # For a job that was retried, promoted or unblocked by its children, the wait starts at that
+    # event.
     entered = {event.job: event.age for event in history.of_kind("waiting") if event.detail}
     jobs = (*history.waiting, *history.prioritized)
     waits = [entered.get(job.id, job.waited) for job in jobs] or [queue.standstill.waited]
@@ -134,7 +135,7 @@ def split_hint(advice: str) -> tuple[str, str]:
 
 
 def wait_hint(queue: Queue, wait: float) -> str:
-    """Suggest a `maxWait` expectation that comfortably covers a wait of `wait` seconds."""
+    """Suggest a `maxWait` rule that comfortably covers a wait of `wait` seconds."""
     hours = int(2 * wait // HOUR) + 1
     return f"If this delay is acceptable, pass {option(queue, f'maxWait={hours}h')}"
 
@@ -162,7 +163,7 @@ def _late(
 def any_failure(
     queue: QueueSamples, jobs: int, age: float, began: float | None, commands: Commands
 ) -> Diagnosis:
-    """Return the finding for a queue in which no job may fail; `age` is the newest failure's."""
+    """Report failures in a queue that allows none. `age` is the age of the latest failure."""
     return Diagnosis(
         "jobs.failed",
         Severity.SERIOUS,
@@ -176,7 +177,7 @@ def any_failure(
 
 
 def failure_advice(queue: QueueSamples, commands: Commands) -> str:
-    """Return how to see a queue's failed jobs, and to run them again."""
+    """Return instructions for listing and retrying a queue's failed jobs."""
     retry = capitalized(retry_advice(queue, commands))
     if not queue.failed_jobs:
         return f"look for the errors in the workers' logs\n{retry}"
@@ -216,13 +217,16 @@ def with_spelling(finding: Diagnosis, name: str, job_names: Collection[str]) -> 
 
 
 def _time_without(history: History, name: str) -> tuple[float, bool]:
-    """Return the seconds since a job of this name completed, and False if that is a lower bound."""
+    """Return the seconds since a job with this name completed, and whether that is exact.
+
+    An inexact value is a lower bound.
+    """
     names = {event.job: event.name for event in history.of_kind("added")}
     names |= {job.id: job.name for job in history.completed}
     ends = [(event.job, event.age) for event in history.of_kind("completed")]
     ends += [(job.id, job.finished) for job in history.completed if job.finished is not None]
     for job, age in sorted(ends, key=lambda end: end[1]):
-        # Without events, jobs that were removed at once may have completed since.
+        # Outside the event history, auto-removed jobs may have completed without a trace.
         is_covered = bool(history.events) and age <= history.events[0].age
         if name == ANY_NAME or names.get(job) == name:
             if is_covered or not history.events or name == ANY_NAME:
@@ -241,7 +245,7 @@ def job_named(name: str) -> str:
 def no_run(
     queue: QueueSamples, name: str, silence: float, began: float | None, commands: Commands
 ) -> Diagnosis:
-    """Return the finding that a job which must run has not completed for `silence` seconds."""
+    """Return a finding for a required job that has not completed in `silence` seconds."""
     causes = (
         "the job's scheduler or producer has stopped",
         "the job is failing, or is still waiting",

@@ -1,4 +1,4 @@
-"""Notes on failed jobs that no finding shows, and on queues whose outcomes cannot be seen."""
+"""Notes about otherwise unreported job failures and queues with unknown job outcomes."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
@@ -39,7 +39,7 @@ def notes(
 
 
 def _rank(groups: Sequence[FailureGroup]) -> tuple[int, int]:
-    """Return a sort key that puts the queue first in which most jobs failed today."""
+    """Return a key that sorts queues with the most failures in the last day first."""
     today = sum(group.jobs for group in groups if group.seconds < DAY)
     return -today, -sum(group.jobs for group in groups)
 

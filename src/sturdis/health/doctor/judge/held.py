@@ -1,4 +1,4 @@
-"""Finds jobs that no worker will get to: locked, stalled, postponed or expiring."""
+"""Detect jobs that will not run because they are locked, stalled, postponed or expiring."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -21,7 +21,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import capitalized, counted, lasting, printable
 
 LOCK_SECONDS = 120
-"""A lock with a longer TTL delays the recovery of its job enough to be reported."""
+"""Locks with a longer TTL are reported, because they delay job recovery."""
 
 SAME_TIME_SECONDS = 2
 """Tolerance when comparing a job's start with a connection's age, which is in whole seconds."""
@@ -110,7 +110,7 @@ def _recovery(
         return Severity.SERIOUS, why, do
     if workers and all(worker.blocks for worker in workers) and queue.has_lost_its_mark:
         why, do = _checks_are_off(queue, library)
-        if oldest <= CHECK_SECONDS:  # their first check may have met a predecessor's mark
+        if oldest <= CHECK_SECONDS:  # A previous worker's key may have blocked the check.
             why = f"The workers have just started and may still recover these jobs. {why}"
             do = f"wait a minute. If the jobs still have no lock, {do}"
         return Severity.SERIOUS, why, do
@@ -157,7 +157,7 @@ def _checks_are_off(queue: QueueSamples, library: Library) -> tuple[str, str]:
 
 
 def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: int) -> float:
-    """Return by how many seconds a job was fetched before the oldest of these connections."""
+    """Return how many seconds before the oldest worker connected the job was fetched."""
     fetched = [event.age for event in history.of_kind("active") if event.job == job.id]
     predates_server = min(fetched, default=job.started or 0) > uptime
     oldest = max(
@@ -171,7 +171,7 @@ def _head_start(job: Job, history: History, workers: Sequence[Client], uptime: i
 def _locked(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield a diagnosis for long locks that are older than every connection of a worker."""
+    """Yield a diagnosis for long-lived locks that predate every worker connection."""
     long = [job for job in history.active if (job.lock or 0) > LOCK_SECONDS]
     if not long or isinstance(activity.clients, Unseen):
         return

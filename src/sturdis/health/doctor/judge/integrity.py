@@ -1,4 +1,4 @@
-"""Turns what `queues check` found on a sample of the keys into diagnoses and notes."""
+"""Convert the results of a sampled `queues check` into diagnoses and notes."""
 
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -67,7 +67,7 @@ def with_causes(
         return finding.replace(inapplicable, "")
     finding = replace(finding, do=finding.do.replace(inapplicable, ""))
     is_of_schedulers = problem.kind in (Kind.SCHEDULER_DEAD, Kind.SCHEDULER_OVERDUE)
-    if is_of_schedulers and problem.count == len(problem.examples):  # a sample of them may vary
+    if is_of_schedulers and problem.count == len(problem.examples):  # Samples can vary.
         finding = replace(finding, subjects=tuple(f"scheduler {name}" for name in problem.examples))
     if problem.kind is Kind.SCHEDULER_DEAD:
         return _dead_scheduler(finding, queue)
@@ -114,7 +114,7 @@ def blocked_schedulers(
 ) -> tuple[list[Diagnosis], list[Problem]]:
     """Diagnose stopped job schedulers whose job is orphaned: in no list or set of the queue.
 
-    Returns the diagnoses, and the problems that these do not explain in full.
+    Return the diagnoses and any problems that they do not fully explain.
     """
     by_kind = {problem.kind: problem for problem in problems}
     lost, stopped = by_kind.get(Kind.JOB_LOST), by_kind.get(Kind.SCHEDULER_STOPPED)
@@ -171,7 +171,7 @@ def _dead_scheduler(finding: Diagnosis, queue: QueueSamples) -> Diagnosis:
             "again. Otherwise it will stop again",
         )
     if queue.after.legacy:
-        # A repair needs its last job, which is usually gone.
+        # A repair needs the scheduler's last job, which has usually been removed.
         legacy = "restart the application, so that it adds its repeatable jobs again"
         return replace(finding, do=f"{legacy}\n{OTHERWISE}\n{capitalized(finding.do)}")
     return finding

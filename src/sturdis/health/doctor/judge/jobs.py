@@ -1,4 +1,4 @@
-"""Finds the problems of queues and their workers."""
+"""Diagnose problems with queues and their workers."""
 
 from collections.abc import Iterator, Sequence
 
@@ -57,7 +57,7 @@ CRASH_SYMPTOMS = ("workers.none", "workers.idle", "workers.busy", "jobs.stalled"
 
 
 def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield the problems that both samples of a queue show, one for each queue."""
+    """Yield per-queue diagnoses for the problems that appear in both samples."""
     for queue, finding in _findings(activity, commands):
         if isinstance(finding, Diagnosis):
             yield finding.about(queue)
@@ -72,7 +72,7 @@ def diagnose_queues(activity: ServerActivity, commands: Commands) -> Iterator[Di
 
 
 def next_steps(activity: ServerActivity | Unseen, commands: Commands) -> tuple[str, ...]:
-    """Return what to try if jobs are stuck and the server shows no cause."""
+    """Return troubleshooting steps for stuck jobs with no visible cause on the server."""
     if not isinstance(activity, Unseen) and activity.coverage.is_complete and not activity.queues:
         return ("check that your application uses the same address, including its database",)
     return (
@@ -98,7 +98,7 @@ def queue_notes(activity: ServerActivity, commands: Commands) -> tuple[str, ...]
     notes += restarts.notes(activity, commands)
     is_empty = activity.coverage.is_complete and not any(queue.after.counter for queue in queues)
     if activity.flushes and is_empty:
-        if not _has_had_queues(activity):  # otherwise `keys.flushed` says it
+        if not _has_had_queues(activity):  # Otherwise reported as `keys.flushed`.
             emptied = f"this server has no queues, and a client has run {_flush_calls(activity)}"
             notes.append(sentences(emptied, RESTORE_FIRST))
     elif not restarts.is_unused(activity):
@@ -146,7 +146,7 @@ def _of_queue(
 ) -> Iterator[Diagnosis | str]:
     kinds = {problem.kind for problem in problems}
     is_displaced = not kinds.isdisjoint((Kind.JOB_DISPLACED, Kind.JOB_CONFLICT))
-    # Workers connect to the master; with keyPrefix they have another name, and other locks.
+    # Workers only connect to the master. With keyPrefix, their names and lock keys differ.
     sees_workers = activity.after.get("role") != "slave" and not is_displaced
     if not sees_workers:
         logger.debug("%s: workers are not checked on a replica, or with keyPrefix", queue.name)
@@ -167,7 +167,7 @@ def _of_queue(
         if problem.kind is Kind.JOB_GROUPED and sees_workers:
             idle = list(integrity.idle_groups(problem, queue, activity, commands))
             checked += idle or [integrity.report(problem, commands)]
-        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # `flow` has the cause
+        elif problem.kind is not Kind.SCHEDULER_OVERDUE or not flow:  # Cause not yet reported.
             checked.append(integrity.with_causes(problem, queue, activity, commands))
     yield from checked
     if Kind.KEY_TYPE in kinds:  # the probable cause goes first
@@ -180,7 +180,7 @@ def _of_queue(
 
 
 def _one_stall(flow: list[Diagnosis | str], ended: list[Diagnosis | str]) -> list[Diagnosis | str]:
-    """Drop the finding of a job that is just stalling, if that is known to happen in its queue."""
+    """Drop a minor `jobs.stalled` finding if `jobs.stalling` already covers the queue."""
     present = {item.id for item in ended if isinstance(item, Diagnosis) and item.is_wrong_now}
     symptom = ("jobs.stalled", Severity.MINOR) if "jobs.stalling" in present else None
     return [item for item in flow if isinstance(item, str) or (item.id, item.severity) != symptom]
@@ -200,7 +200,7 @@ def _after_wrong_type(finding: Diagnosis | str) -> Diagnosis | str:
 def _of_flow(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield why the jobs of a queue do not move, or too slowly; a cause replaces its symptoms."""
+    """Explain why a queue is stuck or slow, reporting root causes instead of symptoms."""
     holding = list(held.diagnose(queue, activity, commands))
     why = waiting.explain(queue, activity, commands)
     is_locked = any(
@@ -227,7 +227,7 @@ def _of_flow(
 
 
 def _failing_scripts(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if scripts fail now, or have failed and a queue is not served."""
+    """Yield a diagnosis if scripts are failing, or failed earlier and a queue is stuck."""
     before, after = activity.script_errors
     queues = activity.seen_queues
     wrong_type = replies.errors(activity.after, "WRONGTYPE")
@@ -268,7 +268,7 @@ def _has_had_queues(activity: ServerActivity) -> bool:
     def was_called(*names: str) -> bool:
         return replies.calls(activity.after, *names) > 0
 
-    # An add takes an id, writes the job's hash, enqueues the id and announces it.
+    # Adding a job allocates an ID, writes the hash, enqueues the ID and emits an event.
     steps_of_add = (("incr",), ("hmset",), ("lpush", "rpush", "zadd"), ("xadd", "publish"))
     has_added = all(was_called(*names) for names in steps_of_add)
     return was_called("eval", "evalsha") and (has_added or was_called("bzpopmin", "brpoplpush"))

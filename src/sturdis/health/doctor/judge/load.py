@@ -1,7 +1,7 @@
-"""Finds which queue, and which BullMQ feature, causes a server's load.
+"""Attribute a server's load to a queue and a BullMQ feature.
 
-INFO commandstats also counts the commands within scripts. So the command that takes the most time
-stands for a feature, and SLOWLOG or the length of a list for a queue.
+INFO commandstats includes commands run by scripts, so the most time-consuming command identifies
+the feature. SLOWLOG or list lengths identify the queue.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ class Feature(NamedTuple):
     """The cost grows with the jobs in these states."""
     why: str
     do: str
-    """The change of code that avoids the cost."""
+    """The code change that avoids the cost."""
 
 
 FEATURES: Sequence[Feature] = (
@@ -102,10 +102,10 @@ BLOCKED_SECONDS, REPEATED_SECONDS, REPEATED = 1.0, 0.25, 5
 `REPEATED_SECONDS`."""
 
 RECENT_SECONDS = 600
-"""Age up to which an entry of SLOWLOG counts."""
+"""Older SLOWLOG entries are ignored."""
 
 QUIET_SECONDS = 120
-"""Minimum age of the newest SLOWLOG entry for the problem to be reported as over."""
+"""Time since the last SLOWLOG entry after which the problem is considered resolved."""
 
 SPINNING, SPINNING_EACH = 100, 10
 """Empty fetches per second that count as busy polling, in total and per worker. A normal idle
@@ -116,7 +116,7 @@ IDLE_COMMANDS = 50
 
 
 class Usage(NamedTuple):
-    """The calls of one command during the measurement, and the seconds that they took."""
+    """The call count and total duration, in seconds, of one command during the measurement."""
 
     calls: int
     seconds: float
@@ -136,9 +136,10 @@ def usage(load: Load) -> dict[str, Usage]:
 
 
 def cpu_share(load: Load) -> float:
-    """Return the share of one core that the server used; 0 if not visible.
+    """Return the fraction of one core that the server used, or 0 if not reported.
 
-    The times of commands are wall time, and also grow on a machine that is busy with other work.
+    Command durations are not a substitute: they measure wall time, which also grows when the
+    machine is busy with other work.
     """
     try:
         before, after = (
@@ -168,7 +169,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 
 def _defers_jobs(queue: QueueSamples) -> bool:
-    """Return whether a limiter of Bull, or of BullMQ 1 or 2, moves the queue's jobs to delayed."""
+    """Return whether a Bull or BullMQ 1-2 rate limiter is moving jobs to `delayed`."""
     if queue.history and queue.history.limits.deferred:
         return True
     before, after = (sample.counts.get("delayed", 0) for sample in (queue.before, queue.after))
@@ -180,9 +181,10 @@ def _defers_jobs(queue: QueueSamples) -> bool:
 def _limiter_load(
     load: Load, used: Mapping[str, Usage], activity: ServerActivity
 ) -> Diagnosis | str | None:
-    """Explain jobs that are fetched only to be delayed; as a note if that takes little CPU."""
+    """Diagnose jobs that are fetched only to be delayed. Return a note if CPU usage is low."""
     limited = [queue for queue in activity.seen_queues if _defers_jobs(queue)]
-    # Every fetched job leaves `active` by LREM, but only one that runs gets a lock by SET.
+    # Every fetched job is removed from `active` with LREM, but only jobs that run are locked with
+    # SET.
     fetched = min(_calls(used, "lrem"), _calls(used, "rpoplpush", *WORKERS_WAIT_IN))
     deferred = fetched - _calls(used, "set")
     if not limited or deferred < SPINNING * load.seconds or 2 * deferred < fetched:
@@ -214,7 +216,7 @@ def _calls(used: Mapping[str, Usage], *names: str) -> int:
 
 
 def _moves(used: Mapping[str, Usage]) -> int:
-    """Return about how many jobs were added (INCR of the id) or ended (LREM from `active`)."""
+    """Estimate how many jobs were added (INCR of the ID) or finished (LREM from `active`)."""
     return _calls(used, "incr", "lrem")
 
 
@@ -269,7 +271,7 @@ def _costly(
     share, longest = cpu_share(load), _longest(feature, activity)
     calls, seconds = used[name]
     cpu_seconds = share * load.seconds
-    if longest:  # a script spends several times as long on passing the list on
+    if longest:  # Returning the list takes a script several times longer.
         is_cause = share >= COSTLY_SHARE and seconds >= cpu_seconds / 10
     else:
         is_cause = share >= BUSY_SHARE and seconds >= cpu_seconds / 2
@@ -332,7 +334,7 @@ def _diagnosis(
 
 
 def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for each queue whose commands have held up the server, and for KEYS."""
+    """Yield a diagnosis for KEYS and for each queue whose commands blocked the server."""
     by_queue: dict[Queue | None, list[SlowCommand]] = {}
     for entry in load.slow:
         is_known = any(entry.command in feature.commands for feature in (*FEATURES, SCRIPT))
@@ -344,7 +346,7 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
         worst = max(entries, key=lambda entry: entry.seconds)
         if worst.seconds < BLOCKED_SECONDS and len(entries) < REPEATED:
             continue
-        # A command within a script has an entry of its own, which says more.
+        # A command run by a script has its own, more specific entry.
         names = {entry.command for entry in entries if 2 * entry.seconds >= worst.seconds}
         feature = next(
             (feature for feature in FEATURES if names.intersection(feature.commands)), SCRIPT
@@ -358,14 +360,14 @@ def _blocking(load: Load, activity: ServerActivity, commands: Commands) -> Itera
         diagnosis = _diagnosis(
             "slow commands are blocking the server", evidence, feature, queue, commands
         )
-        # Commands that recur are not over before a pause as long as their whole series.
+        # Treat recurring commands as resolved only after a pause as long as the whole series.
         if entries[0].age > max(QUIET_SECONDS, entries[-1].age - entries[0].age):
             diagnosis = as_history(diagnosis, "slow commands blocked the server earlier")
         yield replace(diagnosis, since=since(activity, entries[-1].age))
 
 
 def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) -> Iterator[str]:
-    """Yield a note on load that may be intended: that of jobs, of polling, or of idle workers."""
+    """Yield a note about possibly intentional load from jobs, polling or idle workers."""
     share = cpu_share(load)
     ours = _calls(used, "info")
     rate = (sum(command.calls for command in used.values()) - ours) / load.seconds
@@ -397,7 +399,7 @@ def _explained(load: Load, used: Mapping[str, Usage], activity: ServerActivity) 
 
 
 def _idle_note(commands: float, reads: float, activity: ServerActivity) -> str:
-    """Return what idle workers cost, given the commands and the blocking reads a second."""
+    """Describe the cost of idle workers, given commands and blocking reads per second."""
     daily = round(commands * 86_400, -5)
     evidence = (
         "no jobs were added or finished during the sample, but idle workers generate about "

@@ -26,7 +26,7 @@ FRAGMENTED_BYTES = 256 << 20
 """Minimum excess of RSS over used memory, since small servers always look fragmented."""
 
 BUFFERS_PERCENT = 10
-"""Minimum size of client buffers that is reported, in per cent of maxmemory."""
+"""Minimum client buffer size to report, as a percentage of maxmemory."""
 
 BUFFERS_BYTES = 32 << 20
 
@@ -42,10 +42,10 @@ DELETABLE = ("completed", "events")
 RETENTION = {"completed": "removeOnComplete", "failed": "removeOnFail"}
 
 KEPT_JOBS = 1_000
-"""Upper bound of the retention count that is advised for finished jobs or events."""
+"""The highest retention count to suggest for finished jobs or events."""
 
 FULL_PERCENT = 95
-"""Share of maxmemory from which writes are about to be refused, if they are not yet."""
+"""Percentage of maxmemory at which writes are rejected or about to be."""
 
 
 def is_full(activity: ServerActivity) -> bool:
@@ -61,7 +61,7 @@ def used(activity: ServerActivity) -> str:
 
 
 def deletable(shares: Sequence[MemoryShare]) -> list[tuple[Queue, MemoryShare]]:
-    """Return what can be deleted without losing work, the largest first, with its queue."""
+    """Return (queue, usage) pairs for data that is safe to delete, largest first."""
     parts = [
         (share.queue, share)
         for share in shares
@@ -89,7 +89,7 @@ def with_retention(diagnosis: Diagnosis, activity: ServerActivity) -> Diagnosis:
 def with_cleanup(
     diagnosis: Diagnosis, activity: ServerActivity, commands: Commands, more: str
 ) -> Diagnosis:
-    """Replace the advice with what frees memory safely, the most effective first.
+    """Replace the advice with steps that safely free memory, most effective first.
 
     Args:
         diagnosis: The finding that memory is full.
@@ -106,7 +106,7 @@ def with_cleanup(
     steps[-1:-1] = (step for share in large for step in _reclaim(share, commands))
     if abandoned.unused_queues(activity):
         steps.append("remove the queues that are no longer used (see the queues.abandoned finding)")
-        # The keys of queues that there was no time to read count as keys outside queues.
+        # Keys of queues skipped due to the time limit are counted as non-queue keys.
         large = [share for share in large if share.queue or not activity.coverage.unread]
     steps += (step for share in large for step in _keep(share, commands))
     steps += (step for share in large for step in _stop_growth(share, activity))

@@ -1,4 +1,4 @@
-"""Finds calls that BullMQ and Bull accept, but that do not do what the application means."""
+"""Detect API calls that BullMQ and Bull accept but that do not work as intended."""
 
 from collections.abc import Iterator
 from difflib import get_close_matches
@@ -16,10 +16,10 @@ OPTIONS = (
     "attempts", "backoff", "deduplication", "delay", "jobId", "priority", "removeOnComplete",
     "removeOnFail", "repeat",
 )  # fmt: skip
-"""Job options whose misspelling loses, repeats or keeps jobs."""
+"""Job options that cause lost, repeated or retained jobs when misspelled."""
 
 SIMILARITY = 0.85
-"""How much a name must resemble an option: `removeOnFailed` does, and `repeatJobKey` does not."""
+"""Similarity cutoff for typos. It matches `removeOnFailed` but not `repeatJobKey`."""
 
 OF_OTHER_LIBRARIES = {"retries": "attempts", "maxRetries": "attempts", "cron": "repeat"}
 

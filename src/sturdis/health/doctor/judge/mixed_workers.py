@@ -1,4 +1,4 @@
-"""Notes on workers that differ from the others of their queue, and may take jobs unnoticed."""
+"""Detect outdated or forgotten workers that may be silently consuming a queue's jobs."""
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -15,7 +15,7 @@ APART_SECONDS = 4
 
 
 def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
-    """Yield a note on workers of another version, or of an earlier deployment."""
+    """Yield a note about workers from a different version or an earlier deployment."""
     workers = _oldest_first(queue, activity)
     reads = {worker.command for worker in workers if worker.has_fetched}
     if "bzpopmin" in reads and len(reads) > 1:
@@ -34,7 +34,7 @@ def odd_ones(queue: QueueSamples, activity: ServerActivity) -> Iterator[str]:
 
 
 def second_workers(queues: Sequence[QueueSamples], activity: ServerActivity) -> Iterator[str]:
-    """Yield one note on queues with two workers of one host: often one is a forgotten process."""
+    """Yield a note about queues with two workers on one host, often a forgotten process."""
     pairs = {
         queue.name: workers
         for queue in queues
@@ -60,7 +60,10 @@ def _started_apart(workers: Sequence[Client]) -> bool:
 
 
 def _oldest_first(queue: QueueSamples, activity: ServerActivity) -> list[Client]:
-    """Return one connection for each worker: Bull 3 names three, and those of producers."""
+    """Return one connection per worker, oldest first.
+
+    Bull 3 names three connections per worker, and also names producer connections.
+    """
     named = activity.workers_of(queue.queue)
     fetching = [worker for worker in named if worker.has_fetched]
     return sorted(fetching or named, key=lambda worker: -(worker.age or 0))
@@ -70,6 +73,6 @@ def _leftovers(workers: Sequence[Client]) -> Sequence[Client]:
     """Return the workers that are far older than the rest; `workers` is sorted oldest first."""
     for count, (older, newer) in enumerate(pairwise(workers), 1):
         if (older.age or 0) >= max(LEFTOVER_SECONDS, LEFTOVER_FACTOR * (newer.age or 0)):
-            # A few new ones beside many old ones were only added or restarted.
+            # If most workers are old, the few new ones were simply added or restarted.
             return workers[:count] if 2 * count <= len(workers) else ()
     return ()

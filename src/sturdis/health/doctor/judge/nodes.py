@@ -23,8 +23,9 @@ from sturdis.model.report import Severity
 from sturdis.text.units import capitalized, counted, lasting
 
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
-"""Taint by which Kubernetes learns that a node is off: it moves the pods and detaches the volumes
-(non-graceful node shutdown)."""
+"""Taint key that marks a node as powered off (non-graceful node shutdown).
+
+Kubernetes then moves the node's pods and detaches its volumes."""
 
 TWO_WRITERS = (
     "A person has to confirm that the node is powered off. If the node has only lost its "
@@ -39,7 +40,7 @@ CHECK_MACHINE = (
 
 
 def is_silent(node: Manifest) -> bool:
-    """Return whether a node no longer reports; one that reports a problem is not silent."""
+    """Return whether a node has stopped reporting, as opposed to reporting a problem."""
     return bool(readiness(node).get("status", "Unknown") == "Unknown")
 
 
@@ -49,7 +50,7 @@ def is_declared(node: Manifest) -> bool:
 
 
 def is_attached(attachments: Sequence[Manifest], node: str) -> bool:
-    """Return whether any of a volume's attachments is to that node."""
+    """Return whether a volume is attached to the given node."""
     return any(attachment["spec"].get("nodeName") == node for attachment in attachments)
 
 
@@ -80,7 +81,7 @@ def diagnose(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 HANG_SECONDS = 1000
-"""How long Linux resends to a silent peer before it ends the connection, and some tolerance."""
+"""How long Linux retransmits to an unresponsive peer before giving up, plus a margin."""
 
 NOTICE_SECONDS = 90
 """Longest time from a crash until Kubernetes marks the node as not ready, with some tolerance."""
@@ -107,7 +108,7 @@ def hung_clients(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def _hangs(queue: QueueSamples, activity: ServerActivity, silent: float) -> bool:
-    """Return whether work stopped just before a node became not ready, `silent` seconds ago.
+    """Return whether the queue's work stopped just before the node became not ready.
 
     A worker in CLIENT LIST may still hang: BullMQ reopens its named, blocking connection, but not
     its connection for scripts.
@@ -252,7 +253,7 @@ def _returned(deployment: DeploymentFacts, name: str) -> Diagnosis:
 
 
 def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
-    """Describe since when a node has been silent, and its last report."""
+    """Describe how long a node has been unresponsive and when it last sent a heartbeat."""
     condition = readiness(node)
     began, seconds = condition.get("lastTransitionTime"), _silent_seconds(deployment, node)
     if seconds is None:
@@ -263,7 +264,7 @@ def silent_since(deployment: DeploymentFacts, node: Manifest) -> str:
 
 
 def stuck_pod(deployment: DeploymentFacts) -> str:
-    """Describe what the API server shows of a pod on a silent node."""
+    """Describe the reported status of a pod on an unresponsive node."""
     pod = deployment.state.pod
     if pod is None:
         return "the pod no longer exists"
@@ -273,7 +274,7 @@ def stuck_pod(deployment: DeploymentFacts) -> str:
 
 
 def attached_volume(deployment: DeploymentFacts) -> str:
-    """Describe the name of the pod's volume, and where it is attached."""
+    """Describe the pod's volume and where it is attached."""
     claim = deployment.state.claim
     name = ((claim or {}).get("spec") or {}).get("volumeName")
     if not name:
@@ -287,14 +288,14 @@ def attached_volume(deployment: DeploymentFacts) -> str:
 
 
 TAINT = {"key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute"}
-"""As in Kubernetes' documentation of the non-graceful node shutdown."""
+"""The taint that the Kubernetes docs specify for a non-graceful node shutdown."""
 
 SPELLED = f"{TAINT['key']}={TAINT['value']}:{TAINT['effect']}"
 
 
 @dataclass(frozen=True)
 class NamedNode:
-    """The node that the user named."""
+    """The node that the user specified."""
 
     name: str
     node: Manifest | None
@@ -302,12 +303,12 @@ class NamedNode:
     names: Sequence[str] = ()
     """The names of all nodes, for a suggestion; filled only if `node` is None."""
     pods: int | Unseen = 0
-    """How many pods it has, in all namespaces."""
+    """The number of pods on the node, across all namespaces."""
 
 
 @dataclass(frozen=True)
 class NodeOffPlan:
-    """What `--node-is-off` does."""
+    """The plan for `--node-is-off`."""
 
     node: str
     target: str
@@ -319,11 +320,11 @@ class NodeOffPlan:
     evidence: str
     pods: int | Unseen
     seconds: float
-    """Longest wait until the pod serves elsewhere."""
+    """Seconds to wait for the pod to become ready on another node."""
     commands: Commands
     warnings: Sequence[str] = ()
     clients: str = ""
-    """Advice for clients once the pod serves again; empty if they recover by themselves."""
+    """Advice for clients once the pod is ready, or empty if they recover automatically."""
 
     @property
     def again(self) -> str:
@@ -332,7 +333,7 @@ class NodeOffPlan:
 
     @property
     def outline(self) -> Outline:
-        """What is shown before the plan is confirmed."""
+        """The summary to display before asking for confirmation."""
         pods = "pods" if isinstance(self.pods, Unseen) else counted(self.pods, "pod")
         taint = (
             f"Add the taint {SPELLED} to node {self.node}. This evicts the node's {pods}, "
@@ -468,7 +469,7 @@ def _pod_name(deployment: DeploymentFacts) -> str:
 
 
 def returned(named: NamedNode, commands: Commands) -> bool:
-    """Return whether a node that is back has a taint to remove.
+    """Return whether a recovered node still has the out-of-service taint.
 
     Raises:
         ClusterError: `cluster.node`: it does not exist, or is not Ready.
@@ -490,7 +491,7 @@ def returned(named: NamedNode, commands: Commands) -> bool:
 
 
 def rights(namespace: str) -> list[Right]:
-    """Return the rights that are needed to declare a node off."""
+    """Return the permissions required to mark a node as powered off."""
     return [
         Right("patch", NODE, ""),
         Right("delete", POD, namespace),

@@ -1,4 +1,4 @@
-"""Finds problems of any client of the server: reconnects, leaks, unread replies, missing names."""
+"""Diagnose client connections: churn, leaks, unread replies and missing names."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -22,7 +22,7 @@ LEAKED = 100
 RedisConnectionsHigh has the same threshold."""
 
 LEAK_IDLE = 60
-"""Seconds without a command from which a connection is idle."""
+"""Seconds without a command after which a connection counts as idle."""
 
 UNREAD = 16 << 20
 """Minimum size of a client's output buffer that is reported, in bytes."""
@@ -37,7 +37,7 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
     yield from _churn(activity, commands)
     yield from _leak(clients)
     yield from _unread(clients, commands)
-    # Early releases of Bull 3 name another connection of a worker than the one that fetches.
+    # Early versions of Bull 3 name one of a worker's connections, but not the fetching one.
     queues = activity.seen_queues
     of_bull = (activity.workers_of(queue.queue) for queue in queues if queue.after.is_of_bull)
     hosts = {client.host for named in of_bull for client in named}
@@ -49,7 +49,7 @@ def diagnose_clients(activity: ServerActivity, commands: Commands) -> Iterator[D
 
 def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
     more = activity.number("connected_clients") - int(activity.before.get("connected_clients", "0"))
-    ended = activity.risen("total_connections_received") - more  # a growing pool is no churn
+    ended = activity.risen("total_connections_received") - more  # Ignore pool growth.
     ended -= _health_checks(activity)
     if not activity.seconds or ended / activity.seconds < CHURN:
         return
@@ -72,7 +72,10 @@ def _churn(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
 
 
 def _health_checks(activity: ServerActivity) -> int:
-    """Return at most how many of the new connections were proxies' checks; BullMQ sends no ROLE."""
+    """Return an upper bound on the new connections opened by proxy health checks.
+
+    These are identified by the ROLE command, which BullMQ never sends.
+    """
     calls = replies.calls(activity.after, "role") - replies.calls(activity.before, "role")
     return round(CONNECTIONS_PER_ROLE * max(0, calls))
 

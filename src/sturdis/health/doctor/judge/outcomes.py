@@ -1,4 +1,4 @@
-"""Finds jobs that end badly: they fail, stall, or are retried in vain."""
+"""Diagnose jobs that fail, stall, or keep being retried without success."""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -32,10 +32,10 @@ from sturdis.model.report import Severity
 from sturdis.text.units import capitalized, counted, lasting, printable
 
 FAILING_PERCENT = 50
-"""Share of failures among finished jobs from which `jobs.failing` is critical."""
+"""Failure rate at which `jobs.failing` becomes critical."""
 
 MANY_PERCENT, MANY_JOBS = 20, 10
-"""Share and number of failures, the latest within an hour, from which it is serious."""
+"""Failure rate and count that make `jobs.failing` serious, if a job failed within an hour."""
 
 GROUPS_SHOWN = 3
 """Number of different errors that a finding describes. `queues show` has all of them."""
@@ -106,19 +106,19 @@ _LIBRARY_ERRORS = (STALLED, *(known.sign for known in KNOWN_ERRORS))
 
 RECOVERED = "jobs failed earlier, but newer jobs succeed"
 MIN_COMPLETED_SINCE = 10
-"""Jobs that must have completed since the last failure for the failures to be over."""
+"""Completions required since the last failure to consider the queue recovered."""
 
 CHANCE_FACTOR = 5
-"""Failures are over once this many of them would have been expected, and none occurred."""
+"""A queue has recovered if this many failures were expected but none occurred."""
 
 CURED_SECONDS = 600
-"""Time without a stall or an error of the library after which these may be over."""
+"""Time without stalls or library errors before they can be considered resolved."""
 
 
 def diagnose(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield diagnoses and notes on how the recent jobs of a queue ended."""
+    """Yield diagnoses and notes about the outcomes of a queue's recent jobs."""
     history = queue.history or History()
     failures = failures_of(queue)
     explained = [
@@ -154,7 +154,7 @@ def _has_recovered(history: History, faults: Sequence[float]) -> bool:
 
 
 def has_stopped(queue: QueueSamples, share: Failures) -> bool:
-    """Return whether so many jobs have completed since the last failure that it is no chance."""
+    """Return whether enough jobs have completed since the last failure to rule out chance."""
     history, failures = queue.history or History(), failures_of(queue)
     last = failures[0].age if failures else share.last
     later = sum(age < last for age in history.completions)
@@ -163,7 +163,7 @@ def has_stopped(queue: QueueSamples, share: Failures) -> bool:
 
 
 def completed_since(history: History, age: float) -> str:
-    """Say how many jobs have completed since a fault, so that a user sees whether a fix worked."""
+    """Describe how many jobs completed since a failure, to show whether a fix worked."""
     jobs = sum(completion < age for completion in history.completions)
     # Only the newest events and jobs are read, and Bull leaves no trace of a removed one.
     is_exact = bool(history.events) and history.events[0].age >= age
@@ -182,7 +182,7 @@ def failures_of(queue: QueueSamples) -> list[Failure]:
 
 
 def kept_groups(queue: QueueSamples) -> Sequence[FailureGroup]:
-    """Return the jobs in `failed` grouped by error; sampled failures if the set was not read."""
+    """Group the jobs in `failed` by error, using sampled failures if the set was not read."""
     if queue.failed_groups is not None:
         return queue.failed_groups
     return grouped(failures_of(queue)) if queue.failed_jobs else ()
@@ -194,7 +194,7 @@ def current_signs(failures: Sequence[Failure]) -> tuple[str, ...]:
 
 
 def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
-    """Return the last day's failures whose error starts with `sign`.
+    """Return the last day's failures whose error starts with the given prefix.
 
     The result is empty unless there are at least `FEW`, or one is from the last hour.
     """
@@ -205,7 +205,7 @@ def _current(failures: Sequence[Failure], sign: str) -> list[Failure]:
 
 
 def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
-    """Return how to run the failed jobs of a queue again."""
+    """Return instructions for retrying a queue's failed jobs."""
     if not queue.failed_jobs:
         return (
             "the failed jobs were removed, for example by removeOnFail, so their producer must add "
@@ -218,7 +218,7 @@ def retry_advice(queue: QueueSamples, commands: Commands, *filters: str) -> str:
 
 
 def promote_advice(queue: QueueSamples, commands: Commands, signature: str) -> str:
-    """Return how to end the backoff of the jobs with one error, and of no other delayed jobs."""
+    """Return instructions for promoting only the delayed jobs that have the given error."""
     if queue.is_watched:
         return ""
     promote = queue_task(commands, "promote", queue.queue, "--signature", signature)
@@ -238,7 +238,7 @@ def group_lines(
     """Yield lines for the first error groups, their retry commands, and the number omitted."""
     kept = {group.signature: group.jobs for group in kept_groups(queue)}
     for group in groups[:shown]:
-        # An error is the application's text, so it never shares a line with a command.
+        # Error text comes from the application, so never put it on the same line as a command.
         yield str(group)
         if group.signature in kept:
             retry = queue_task(commands, "retry", queue.queue, "--signature", group.signature)
@@ -254,12 +254,12 @@ def group_lines(
 
 
 def _retry_groups(queue: QueueSamples, share: Failures, commands: Commands) -> str:
-    """Return advice to retry only the jobs with current errors; others may be meant to fail."""
+    """Advise retrying only the jobs with recent errors. Other failures may be intentional."""
     # An old group may be larger than the one that fails now.
     groups = sorted(kept_groups(queue), key=lambda group: group.seconds > share.last + HOUR)
     if not groups:
         return retry_advice(queue, commands)
-    if queue.failed_groups is None:  # a sample names the error, but cannot count its jobs
+    if queue.failed_groups is None:  # A sample identifies the error but not the job count.
         return retry_advice(queue, commands, "--signature", groups[0].signature)
     current = sum(group.seconds <= share.last + HOUR for group in groups[:GROUPS_SHOWN])
     lines = group_lines(queue, groups, commands, max(1, current))
@@ -290,8 +290,8 @@ def _stalling(
         f"the latest stall was {lasting(newest)} ago, and {completed_since(history, newest)}",
     )
     lead = min((worker.age or 0 for worker in workers), default=-HOUR) - newest - _ran(history)
-    # A worker that reports the lost lock is alive. Ages are whole seconds, so one that is
-    # restarted at once looks like the first one.
+    # A worker that reports a lost lock is still alive. Ages are in whole seconds, so a worker that
+    # restarted immediately is indistinguishable from the original.
     is_late = any(job.stalls and job.has_lock_error for job in history.jobs)
     # Jobs that lose their worker or server together stall once, and at about the same time.
     is_repeated = any(job.stalls > 1 for job in (*history.completed, *history.pending))
@@ -324,7 +324,7 @@ def _stalling(
 def _stall_facts(
     queue: QueueSamples, stalls: Mapping[str, float], activity: ServerActivity, *, survived: bool
 ) -> list[str]:
-    """Return the facts that select the causes of stalls, by their names in `evidence.FACTS`."""
+    """Return the `evidence.FACTS` keys that apply, which determine the causes of the stalls."""
     history, uptime = queue.history or History(), activity.number("uptime_in_seconds")
     is_steady = timeline.completes_steadily(queue, activity)
     starts = (event.age for event in history.of_kind("active") if event.job in stalls)
@@ -341,7 +341,7 @@ def _stall_facts(
 
 
 def _retry_stalled(queue: QueueSamples, failed: Sequence[Failure], commands: Commands) -> str:
-    """Return the advice to retry jobs that failed by stalling, whatever error they were left."""
+    """Return advice for retrying jobs that failed by stalling, for each recorded error."""
     signs = (STALLED, *LOCK_ERRORS)
     left = (sign for sign in signs if any(failure.error.startswith(sign) for failure in failed))
     return steps(*(retry_advice(queue, commands, "--reason", sign.strip()) for sign in left))
@@ -354,7 +354,7 @@ STALLING = (
 
 
 def _failed_by_stalls(history: History) -> set[str]:
-    """Return the failed jobs whose counter shows stalls: a late worker overwrites their error."""
+    """Return the IDs of failed jobs whose stall error was overwritten by a lock error."""
     return {job.id for job in history.failed if job.stalls and job.has_lock_error}
 
 
@@ -364,7 +364,7 @@ def _stalls(history: History) -> dict[str, float]:
 
 
 def _ran(history: History) -> float:
-    """Return the seconds that the last stalled job was active; an estimate without events."""
+    """Return how many seconds the last stalled job was active, or an estimate without events."""
     started: dict[str, float] = {}
     ran = float(ONE_INCIDENT_SECONDS)
     for event in history.events:
@@ -416,18 +416,18 @@ def _handlers(queue: QueueSamples, failure: Failure) -> str:
 
 
 def failure_share(queue: QueueSamples) -> Failures | None:
-    """Return how many of the last jobs failed; None if too few did, or that is unknown."""
+    """Return recent failure counts, or None if they are unknown or too low."""
     history, published = queue.history or History(), queue.published
     if published and (failed := len(published.failures)) >= MIN_PUBLISHED_FAILURES:
         return Failures(failed, failed + published.completed, 0)
     share, failures = queue.failures, history.failures
-    if share is None and len(failures) >= FEW:  # few are kept, or none
+    if share is None and len(failures) >= FEW:  # Few or no failed jobs are retained.
         if not history.events and queue.after.counter >= RAISED_COUNTER:
             return None
         completed = len(history.of_kind("completed"))
         finished = len(failures) + completed if history.events else queue.after.counter
         share = Failures(len(failures), max(finished, len(failures)), failures[0].age)
-    if share and failures:  # with removeOnFail, only events know the newest
+    if share and failures:  # With removeOnFail, the latest is only in the events.
         share = replace(share, last=max(0, min(share.last, failures[0].age)))
     return share if share and share.failed and share.last <= FAILED_SECONDS else None
 
@@ -444,7 +444,7 @@ def _failing(
     percent, is_over = 100 * share.failed / share.finished, has_stopped(queue, share)
     is_most = percent >= FAILING_PERCENT
     is_many = percent >= MANY_PERCENT and share.failed >= MANY_JOBS and share.last < HOUR
-    # `watch` compares a lower share with what is usual for the queue.
+    # `watch` compares lower failure rates with the queue's baseline instead.
     if not (is_most or (is_many and not is_over and not activity.repeats)):
         return
     recent = grouped(failures)
@@ -474,7 +474,7 @@ def _failing(
 
 
 MANY_ATTEMPTS = 10
-"""Failed attempts of one job from which retrying is unlikely to help."""
+"""Number of failed attempts after which retrying a job is unlikely to help."""
 
 
 def _retrying(
@@ -518,7 +518,7 @@ def _retrying(
 def _looping(
     queue: QueueSamples, history: History, activity: ServerActivity, commands: Commands
 ) -> Iterator[Diagnosis | str]:
-    """Yield a diagnosis if a job is put back again and again, and nothing else completes."""
+    """Yield a diagnosis if one job is requeued repeatedly while no other job completes."""
     ended = {event.job for event in history.of_kind("completed", "failed", "removed", "stalled")}
     throwing = {job.id for job in history.pending if job.error}
     fetched = [event for event in history.of_kind("active") if event.age < HOUR]
@@ -551,14 +551,14 @@ def _looping(
 
 
 def _limit_starts(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Return how to end such a loop with what the queue's version of BullMQ offers."""
+    """Return advice for breaking a requeue loop in the queue's version of BullMQ."""
     history, release = queue.history or History(), queue.after.release
     is_node = library_of(queue, activity).is_node_bullmq
     if is_node and releases.is_at_least(release, releases.MAX_STARTED_ATTEMPTS):
         return (
             "set the worker's maxStartedAttempts option, or check job.attemptsStarted and give up"
         )
-    if any(job.starts for job in history.jobs):  # versions that have the field write it
+    if any(job.starts for job in history.jobs):  # Only set by versions that support it.
         return "make the processor give up when job.attemptsStarted is too high"
     return "count the starts in the job's data, and make the processor give up at a limit"
 

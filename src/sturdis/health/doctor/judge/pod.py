@@ -1,4 +1,4 @@
-"""Finds what keeps the pod from serving, and why its containers were killed."""
+"""Diagnose why the pod is not ready and why its containers were killed."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
@@ -20,7 +20,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import counted, human_bytes
 
 RECENT = timedelta(hours=1)
-"""Age up to which a kill is reported: Kubernetes keeps events as long by default."""
+"""Maximum age of a reported kill, matching the default Kubernetes event retention."""
 
 MEMORY = "The kernel kills a container as soon as it exceeds its memory limit."
 
@@ -47,7 +47,7 @@ KINDS = {
 
 
 def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield what keeps the deployment from serving."""
+    """Yield the problems that keep the deployment from becoming ready."""
     state, owner = deployment.state, deployment.state.stateful_set
     if owner is None and deployment.is_set_seen:
         yield _no_set(deployment)
@@ -69,7 +69,7 @@ def not_serving(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def not_archived(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
-    """Yield a diagnosis for a stopped archiver, unless `not_serving` already reports it."""
+    """Diagnose a stopped backup process, unless `not_serving` already reports it."""
     state = deployment.state
     if state.pod is not None and kubernetes_troubles.is_restoring(state.pod):
         return

@@ -1,4 +1,4 @@
-"""Diagnoses of the errors that a server's clients get: refused commands, logins and connections."""
+"""Diagnose errors returned to clients: rejected commands, logins and connections."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -24,25 +24,25 @@ from sturdis.model.report import Severity
 from sturdis.text.units import counted, lasting, listed, printable
 
 RETRY_LOOP = 100
-"""Errors a second that show clients retrying in a loop: a worker that cannot fetch makes 10,000."""
+"""Errors per second that indicate a retry loop. One blocked worker generates 10,000."""
 
 REPEATED = 3
 """Minimum number of errors that indicates a retrying program rather than a person's typo."""
 
 RECENT_SECONDS = 60
-"""Age up to which an entry of ACL LOG counts: BullMQ reconnects at least every 20 s."""
+"""Older ACL LOG entries are ignored, since BullMQ reconnects at least every 20s."""
 
 SHOWN = 3
 """Maximum number of ACL LOG entries listed in a finding."""
 
 BULLMQ_COMMANDS = frozenset({"eval", "evalsha", "bzpopmin", "brpoplpush", "xread"})
-"""Commands by which producers, workers and QueueEvents are recognised."""
+"""Commands that identify producers, workers and QueueEvents."""
 
 TOO_MANY_CLIENTS = "max number of clients reached"
 """The reply to a connection beyond maxclients (Redis 7.0 to 8.0, Valkey 8.1 to 9.1)."""
 
 HAVE_RULES = ("ERR", "NOAUTH", "NOPERM", "NOSCRIPT", "WRONGPASS", "WRONGTYPE")
-"""Errors beside `REFUSALS` that this module or `scripts.failing` explains."""
+"""Error codes other than `REFUSALS` that this module or `scripts.failing` diagnoses."""
 
 ERROR_COUNTERS = ("failed_calls", "rejected_calls")
 
@@ -59,7 +59,7 @@ SYMPTOMS = ids_with(Trait.BLAMES_WORKERS)
 def without_symptoms(
     of_queues: Iterable[Diagnosis], of_server: Sequence[Diagnosis]
 ) -> list[Diagnosis]:
-    """Return the diagnoses of queues, without those that the server's state explains."""
+    """Filter out the queue diagnoses that are explained by the server rejecting writes."""
     is_stopped = any(finding.id in STOPS_WRITES for finding in of_server)
     return [finding for finding in of_queues if not (is_stopped and finding.id in SYMPTOMS)]
 
@@ -99,7 +99,7 @@ def diagnose_full(reason: str, commands: Commands) -> Diagnosis:
 
 
 def diagnose_pause(facts: ServerFacts) -> Iterator[Diagnosis]:
-    """Yield a diagnosis if the server holds back writes."""
+    """Yield a diagnosis if writes are paused on the server."""
     if facts.writes_paused:
         judgement = judge_pause(facts)
         yield Diagnosis(
@@ -295,7 +295,7 @@ def _no_password(activity: ServerActivity) -> Iterator[Diagnosis]:
     if count > 0:
         severity, what = Severity.CRITICAL, "clients are refused: they are not sending a password"
         evidence = _rate(activity, "NOAUTH", count)
-    elif not _has_bullmq_client(activity):  # one that backs off may miss both samples
+    elif not _has_bullmq_client(activity):  # A client in backoff may miss both samples.
         severity = Severity.SERIOUS
         what = "clients were refused: the password was missing or wrong"
         evidence = f"{total:,} NOAUTH errors since the server started, but none in the last "

@@ -1,4 +1,4 @@
-"""Compares the server's start with its data and its workers, to find what a restart has lost."""
+"""Detect data lost in a restart by comparing uptime with the age of jobs and workers."""
 
 from collections.abc import Iterator
 
@@ -78,7 +78,7 @@ def notes(activity: ServerActivity, commands: Commands) -> Iterator[str]:
 
 
 def concerns(activity: ServerActivity) -> Iterator[Concern]:
-    """Yield what the first line must say about the notes of this module."""
+    """Yield warnings about possible data loss for the report's summary line."""
     if _is_explained(activity) or _is_emptied(activity):
         return
     if is_unused(activity):
@@ -103,7 +103,7 @@ def _unused(activity: ServerActivity) -> str:
         "producers have not added a job yet, or they use another server",
         "the server lost its data, including the schedulers that your application must add again",
     ]
-    # Adds that the server refuses leave no job either.
+    # Rejected writes would also explain the lack of jobs.
     if any(replies.errors(activity.after, word) for word in REFUSED_WRITES):
         causes.insert(0, "the server has refused writes")
     return (
@@ -133,7 +133,7 @@ def _has_lost_settings(activity: ServerActivity) -> bool:
 
 
 def _started_under_workers(activity: ServerActivity) -> bool:
-    """Return whether the server started empty today, and workers connected as if reconnecting."""
+    """Return whether the server started empty in the last day and workers soon connected."""
     uptime = activity.number("uptime_in_seconds")
     ages = [
         worker.age or 0 for queue in activity.listened_to for worker in activity.workers_of(queue)
@@ -148,9 +148,9 @@ def _started_empty(activity: ServerActivity) -> bool:
     info, queues = activity.after, activity.seen_queues
     if _has_older_data(activity) or replies.number(info, "rdb_last_load_keys_loaded"):
         return False
-    if info.get("master_replid2", "").strip("0"):  # it was promoted, and has its master's data
+    if info.get("master_replid2", "").strip("0"):  # A promoted replica has its master's data.
         return False
-    # With an append-only file, that field counts only the keys of its base.
+    # With the AOF enabled, this field only counts the keys in the base file.
     if info.get("aof_enabled") == "0" and "rdb_last_load_keys_loaded" in info:
         return True
     return all(_is_read_in_full(queue) for queue in queues)

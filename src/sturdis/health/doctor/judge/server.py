@@ -1,4 +1,4 @@
-"""Finds the problems of a server that answers, wherever it runs."""
+"""Diagnose a reachable server, regardless of where it is hosted."""
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -47,14 +47,14 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import capitalized, counted, human_bytes
 
 FEWEST_SAMPLES = 5
-"""Samples that are needed to judge how long an fsync takes."""
+"""Minimum number of samples needed to evaluate fsync duration."""
 
 SLOW_SHARE = 50
 """The disk is slow if an fsync is running in this percentage of the samples. With everysec, a good
 disk is busy for a few per cent of the time."""
 
 RECENT_SECONDS = 60
-"""Age up to which an event of LATENCY LATEST counts."""
+"""Older LATENCY LATEST events are ignored."""
 
 LONG_MILLISECONDS = 1000
 """Minimum disk latency that is reported: with everysec, the next fsync is due by then."""
@@ -64,7 +64,7 @@ EVENTS = ("aof-fsync-always", "aof-write-pending-fsync", "aof-write")
 
 
 DUE_SECONDS = 1.5
-"""Time after a write within which everysec must have started an fsync: 1 s, and some tolerance."""
+"""How soon after a write everysec must start an fsync: 1s plus a margin."""
 
 FORKED = ("aof_rewrite_in_progress", "rdb_bgsave_in_progress")
 """Fields of INFO that are 1 while a child process writes; fsyncs may be postponed then."""
@@ -75,8 +75,8 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
 
     Args:
         activity: The server's activity.
-        fsync: Its setting appendfsync; empty: not known.
-        commands: Builds the command lines that messages suggest for the server.
+        fsync: The appendfsync setting, or empty if unknown.
+        commands: Builds the commands suggested in messages.
     """
     forked = any(
         info.get(name) == "1" for info in (activity.before, activity.after) for name in FORKED
@@ -101,7 +101,7 @@ def unsynced(activity: ServerActivity, fsync: str, commands: Commands) -> Iterat
 
 
 def waiting(disk_samples: Sequence[DiskSample]) -> float:
-    """Return for how many seconds the last write has been waiting for an fsync to start."""
+    """Return how many seconds a write has been waiting for an fsync to start."""
     for before, after in pairwise(disk_samples):
         since = [sample for sample in disk_samples if sample.at >= before.at]
         began = any(sample.is_syncing or sample.turns != before.turns for sample in since)
@@ -154,8 +154,10 @@ def _signs(activity: ServerActivity) -> Iterator[str]:
 
 
 FREE_WARN, FREE_FAIL = 20, 5
-"""Free space in per cent of the volume: the alert RedisVolumeFilling fires at the same 20; with 5,
-a rewrite no longer fits in most deployments."""
+"""Free space thresholds, as a percentage of the volume.
+
+The RedisVolumeFilling alert also fires at 20%. At 5%, most deployments have no space for a rewrite.
+"""
 
 CRITICAL, SERIOUS, MINOR = Severity
 
@@ -174,7 +176,7 @@ def diagnose_in_cluster(deployment: DeploymentFacts) -> Iterator[Diagnosis]:
 
 
 def of_facts(spec: Spec, facts: ServerFacts) -> Iterator[Diagnosis]:
-    """Yield the problems that show in one sample of a server."""
+    """Yield the problems that can be detected from a single sample of a server."""
     if isinstance(facts.ping, Unseen) and TOO_MANY_CLIENTS in facts.ping.reason:
         yield refusals.diagnose_full(facts.ping.reason, facts.commands)
     yield from refusals.diagnose_pause(facts)
@@ -196,7 +198,7 @@ def diagnose_check(check: Check, finding: Finding) -> Iterator[Diagnosis]:
 
 
 def unseen_facts(spec: Spec, facts: ServerFacts) -> Iterator[Unseen]:
-    """Yield why some checks of a server are unknown."""
+    """Yield the reason for each server check that could not be completed."""
     for _check, finding in _findings(spec, facts):
         if finding.verdict is Verdict.UNKNOWN and finding.seen != NOT_TRIED.reason:
             yield Unseen(finding.seen, (finding.check,))
@@ -213,7 +215,7 @@ def unseen_in_cluster(deployment: DeploymentFacts) -> Iterator[Unseen]:
 
 
 def _findings(spec: Spec, facts: ServerFacts) -> Iterator[tuple[Check, Finding]]:
-    """Yield the results of those checks of `verify` whose failure is a problem."""
+    """Yield the results of the `verify` checks that `doctor` reports on failure."""
     by_check = {finding.check: finding for finding in checks.check(spec, facts).findings}
     for check in checks.CHECKS:
         if check.fail is not None and check.id in by_check:
@@ -345,7 +347,7 @@ def _diagnose_running(
     if isinstance(activity, Unseen):
         yield from of_server
     else:
-        if is_cache(facts) and activity.listened_to:  # eviction may have taken whole queues
+        if is_cache(facts) and activity.listened_to:  # Whole queues may have been evicted.
             of_server += _evicted(spec, facts)
         if jobs.is_only_paused(activity):
             of_server = [finding for finding in of_server if finding.id != "bullmq.formats"]
@@ -398,7 +400,7 @@ def file_notes(facts: ServerFacts, files: DataFiles | NotVisible | Unseen) -> tu
 
 
 def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) -> Coverage:
-    """Return how complete the search for queues was: doctor's own if partial, else verify's."""
+    """Return the queue search coverage from `doctor` if partial, otherwise from `verify`."""
     if isinstance(facts, Unseen):
         return not_searched(facts)
     if isinstance(activity, Unseen):
@@ -411,7 +413,7 @@ def coverage_of(facts: ServerFacts | Unseen, activity: ServerActivity | Unseen) 
 
 
 def _with_failure(coverage: Coverage, unseen: Unseen) -> Coverage:
-    """Return an incomplete coverage: queues that could not be read are not absent."""
+    """Mark the coverage as incomplete, so that unreadable queues are not treated as absent."""
     if coverage.is_complete:
         return structs.replace(coverage, failures=(unseen.reason,))
     return coverage
@@ -449,7 +451,7 @@ def _with_advice(
 def unseen_running(
     spec: Spec, facts: ServerFacts, activity: ServerActivity | Unseen
 ) -> Iterator[Unseen]:
-    """Yield why facts about a server are missing, except reasons that repeat the error of PING."""
+    """Yield the reasons why server facts are missing, omitting repeats of the PING error."""
     yield from server_errors.without_causes([*_unseen_running(spec, facts, activity)], facts)
 
 
@@ -493,20 +495,19 @@ def unseen_files(files: DataFiles | NotVisible | Unseen) -> Iterator[Unseen]:
 FAILED = re.compile(
     r"(?:Short write while|Error) writing to the AOF file|AOF write error looks solved"
 )
-"""Log lines about failed writes. Of several within 30 s the server logs only the first, whatever
-its kind."""
+"""Matches log lines about failed writes. The server logs at most one failure every 30s."""
 
 REWRITE_STARTED = "append only file rewriting started"
 REWRITE_FINISHED = "AOF rewrite finished successfully"
 SERVING = "Ready to accept connections"
-"""Log lines of all servers in the test matrix."""
+"""Log messages common to all servers in the test matrix."""
 
 MISCONF = "MISCONF"
 
 
 @dataclass(frozen=True)
 class LoggedWriteFailures:
-    """What a log says about failed writes."""
+    """The AOF write failures found in a server log."""
 
     line: str = ""
     """The last failed write's log line; empty if none, or if a rewrite or restart followed."""
@@ -515,7 +516,7 @@ class LoggedWriteFailures:
 
 
 def read_log(log: str) -> LoggedWriteFailures:
-    """Return what a server's log, or the end of it, says about failed writes."""
+    """Find AOF write failures in a server's log or the tail of it."""
     failures, started = LoggedWriteFailures(), False
     for line in log.splitlines():
         if FAILED.search(line):
@@ -543,11 +544,11 @@ def diagnose_cut_writes(
 
     Args:
         facts: Facts about the server.
-        files: Its files.
-        log: The end of its log; empty: not read.
+        files: The server's data files.
+        log: The tail of the server's log, or empty if it was not read.
     """
     info = {} if isinstance(facts.info, Unseen) else dict(facts.info)
-    if facts.provider and not facts.provider.is_container:  # its files are the provider's
+    if facts.provider and not facts.provider.is_container:  # The provider manages the files.
         return
     logged = read_log(log)
     is_read = isinstance(files, DataFiles) and not files.unread

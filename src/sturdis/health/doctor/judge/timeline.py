@@ -1,4 +1,4 @@
-"""Puts the server's start, its workers' connections and the jobs' outcomes on one time axis."""
+"""Build a timeline of server startup, worker connections and job outcomes."""
 
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
@@ -9,7 +9,7 @@ from sturdis.health.doctor.history import History
 from sturdis.text.units import counted
 
 MIN_LOCKS_PER_STALL = 3
-"""A stall is noticed within about this many lock durations: the lock, and two checks."""
+"""Approximate lock durations needed to detect a stall: one for expiry, two for checks."""
 
 
 def now_of(activity: ServerActivity) -> float | None:
@@ -64,9 +64,10 @@ def _first_and_last(ages: Sequence[float], noun: str) -> Iterator[tuple[float, s
 
 
 def completes_steadily(queue: QueueSamples, activity: ServerActivity) -> bool:
-    """Return whether the only worker kept completing jobs while it lost the locks of others.
+    """Return whether the only worker kept completing jobs while losing locks on other jobs.
 
-    Its event loop was then not blocked. With several workers, the completions may be another's.
+    If so, its event loop was not blocked. With several workers this cannot be determined, because
+    the completions could come from a different worker.
     """
     history = queue.history or History()
     workers = activity.workers_of(queue.queue)
@@ -87,12 +88,12 @@ def _is_steady(history: History, start: float, end: float) -> bool:
     marks = sorted((start, end, *(age for age in completions if end < age < start)))
     longest_pause = max(older - newer for newer, older in pairwise(marks))
     locks = (job.lock for job in history.active if job.lock and job.lock < start - end)
-    # A lock is renewed halfway through, so only a block of half its duration can lose it.
+    # Locks are renewed at half their duration, so a shorter pause cannot make one expire.
     return longest_pause < max((start - end) / MIN_LOCKS_PER_STALL, *locks, 0) / 2
 
 
 def _find_lock_losses(queue: QueueSamples) -> list[tuple[float, float]]:
-    """Return, for each job that lost its lock, the ages of its start and of that discovery."""
+    """Return (start age, detection age) for each job that lost its lock."""
     history = queue.history or History()
     started: dict[str, float] = {}
     periods = []

@@ -1,6 +1,7 @@
-"""Transactions of the append-only file that a server has skipped at its start, or will skip.
+"""Detect AOF transactions that a server skipped at startup or will skip on restart.
 
-It checks them against the user `default`: docs/decisions/persistence.md#transactions-at-a-restart.
+Affected servers check transactions against the ACL of the `default` user. See
+docs/decisions/persistence.md#transactions-at-a-restart.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,8 +18,9 @@ from sturdis.text.invocation import sturdis
 from sturdis.text.units import counted, listed
 
 LAST_THAT_CHECKS = {"redis": (8, 4, 0), "valkey": (9, 1, 0)}
-"""The newest releases from before the fixes of redis#14541 and valkey#3983. Redis 8.8 and Valkey
-9.1.2 do not check the transactions of their file, and Redis 6.2 did not yet."""
+"""The last versions without the fixes for redis#14541 and valkey#3983.
+
+Redis 8.8 and Valkey 9.1.2 do not apply ACLs to AOF transactions, and neither does Redis 6.2."""
 
 LAST_DATABASE = 15
 """The highest database number by default. A restore stages its keys in the highest free ones."""
@@ -49,11 +51,11 @@ def is_checking(info: Mapping[str, str]) -> bool:
 
 
 def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis]:
-    """Yield restores that a restart has undone, and other writes that are skipped."""
+    """Yield diagnoses for restores undone by a restart, and for other skipped writes."""
     stranded = _stranded(activity)
     for db, queues in stranded.items():
         yield _undone(activity, db, queues, commands)
-    # After a rewrite the file agrees with the memory again, and the jobs have been looked for.
+    # After a rewrite, the file matches memory again. Stranded jobs were already checked above.
     is_explained = bool(stranded) or activity.number("aof_rewrites") > 0
     if _skipped(activity) - OF_A_RESTORE or (_has_skipped(activity) and not is_explained):
         yield _was_skipped(activity, commands)
@@ -62,7 +64,7 @@ def diagnose(activity: ServerActivity, commands: Commands) -> Iterator[Diagnosis
 
 
 def _skipped(activity: ServerActivity) -> set[str]:
-    """Return the commands and keys that ACL LOG names as refused at the start."""
+    """Return the commands and keys that were denied at startup, according to ACL LOG."""
     denials = activity.skipped_at_start
     return set() if isinstance(denials, Unseen) else {denial.name for denial in denials}
 
@@ -70,7 +72,7 @@ def _skipped(activity: ServerActivity) -> set[str]:
 def _has_skipped(activity: ServerActivity) -> bool:
     if not isinstance(activity.skipped_at_start, Unseen):
         return bool(activity.skipped_at_start)
-    # Only errors to the file's loader, a master or a replica count as unexpected.
+    # Only errors sent to the AOF loader, a master or a replica count as unexpected.
     unexpected = activity.number("unexpected_error_replies")
     return 0 < unexpected <= replies.errors(activity.after, "NOPERM")
 
@@ -135,7 +137,7 @@ def _undone(
 
 
 def _home(activity: ServerActivity, stranded: Sequence[QueueSamples]) -> int | None:
-    """Return the database in which these queues are in use; None for the target's own."""
+    """Return the database where these queues are in use, or None for the connected one."""
     spare, bases = stranded[0].queue.db, {queue.queue.base for queue in stranded}
     of_workers = [client.db for queue in stranded for client in activity.named_for(queue.queue)]
     others = activity.seen_queues
@@ -150,7 +152,7 @@ def _home(activity: ServerActivity, stranded: Sequence[QueueSamples]) -> int | N
 def _bring_back(spare: int, home: int | None, commands: Commands) -> str:
     """Return the commands that merge a staging database's jobs into the live database."""
     file = f"database-{spare}.jobs"
-    if commands.address is None:  # such a target cannot name a database to restore into
+    if commands.address is None:  # Only a URL can select a database to restore into.
         number = str(home or 0)
         back = commands.sturdis("queues restore", file, "--source-db", number, "--new-ids")
         return (

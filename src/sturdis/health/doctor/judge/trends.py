@@ -1,4 +1,4 @@
-"""Finds what is going wrong in a queue that still moves: backlogs, starved and overlong jobs."""
+"""Diagnose backlogs, starved jobs and long-running jobs in queues that are not stuck."""
 
 from collections.abc import Iterator, Sequence
 from statistics import median
@@ -37,7 +37,7 @@ NEWEST_RUNS = 9
 
 
 class Rates(NamedTuple):
-    """Jobs a second that arrive and that are fetched, over the last `seconds`."""
+    """Job arrival and fetch rates per second, over the last `seconds`."""
 
     arriving: float
     fetched: float
@@ -46,10 +46,10 @@ class Rates(NamedTuple):
 
 
 def rates(queue: QueueSamples) -> Rates | None:
-    """Return the rates of a queue by its events, or else by the two samples; None if unknown."""
+    """Compute a queue's rates from its events or its two samples. Return None if unknown."""
     history = queue.history or History()
     if history.events:
-        # Events from before the backlog would hide it.
+        # Exclude events from before the backlog, which would mask its growth.
         ages = [job.waited for job in (*history.waiting, *history.prioritized)]
         window = min(history.events[0].age, max([*ages, queue.seconds]))
         if window >= SHORTEST_WINDOW:
@@ -84,7 +84,7 @@ def _sliced(events: Sequence[Event], window: float) -> list[int]:
 def backlog(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
-    """Return a diagnosis for a backlog that grows or lasts, and a note for one that drains."""
+    """Return a diagnosis for a growing or persistent backlog, or a note if it is draining."""
     waiting, throughput = queue.after.waiting, rates(queue)
     if queue.history and queue.history.limits.deferred >= BACKLOG_JOBS:
         return _deferred(queue, queue.history)
@@ -169,13 +169,13 @@ def _rate(per_second: float) -> str:
 
 
 def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> tuple[str, str]:
-    """Return what limits the throughput, and the advice."""
+    """Return a description of the throughput bottleneck and advice for fixing it."""
     history, samples = queue.history or History(), (queue.before, queue.after)
     limits, active = history.limits, [sample.counts.get("active", 0) for sample in samples]
     more_workers = "run more workers, or increase their concurrency"
     raise_limit = f"increase the rate limit (set with {limit_option(queue)})"
     is_counted = limits.used > 0 or any(sample.is_limited for sample in samples)
-    # Workers that are the bottleneck always have a job.
+    # If workers were the bottleneck, they would never be idle.
     idled = any(sample.is_limited and not sample.counts.get("active") for sample in samples)
     if limits.is_reached or idled:
         limit = (
@@ -208,7 +208,7 @@ def _cause(queue: QueueSamples, activity: ServerActivity, throughput: Rates) -> 
 
 def _capacity(history: History, active: int, workers: int, throughput: Rates) -> str:
     text = f"{jobs_are(active)} active" + (f" on {counted(workers, 'worker')}." if workers else ".")
-    # Jobs from before the backlog may have been faster, which is often its cause.
+    # Ignore jobs from before the backlog, since a slowdown is often its cause.
     window = max(throughput.seconds, BURST_SECONDS)
     if durations := [run.seconds for run in history.runs[:NEWEST_RUNS] if run.age <= window]:
         usual = median(durations)
@@ -279,8 +279,8 @@ def starved(
 
 
 OVERLONG_SECONDS, OVERLONG_FACTOR, FEWEST_DURATIONS = 60, 10, 3
-"""An active job is overlong once it has run `OVERLONG_SECONDS`, and `OVERLONG_FACTOR` times as long
-as any recent job. At least `FEWEST_DURATIONS` such jobs must be known."""
+"""An active job is reported once it has run for `OVERLONG_SECONDS` and `OVERLONG_FACTOR` times
+longer than any recent job. This requires at least `FEWEST_DURATIONS` recent jobs."""
 
 UNUSUAL_SECONDS = 3600
 """Running time at which an active job gets a note if too few durations are known to compare."""

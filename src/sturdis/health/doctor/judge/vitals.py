@@ -1,4 +1,4 @@
-"""Facts that need no rule: an engineer sees the cause in them, whether or not doctor does."""
+"""Observations that can help an engineer find a cause even when no rule matches."""
 
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
@@ -16,21 +16,22 @@ from sturdis.model.facts import Unseen
 from sturdis.text.units import counted, human_bytes, lasting, lasting_precisely, printable
 
 LARGE_BYTES = 100 << 10
-"""A field of this size is unusual: a thousand kept jobs then take 100 MiB."""
+"""Threshold for an unusually large job field. At this size, 1,000 jobs use 100 MiB."""
 
 RATE_FACTOR = 2
-"""A scheduler is unusual if it runs this many times as often as planned, or as seldom."""
+"""A scheduler is flagged if its actual rate differs from its schedule by this factor."""
 
 NOTABLE_FAILURES, NOTABLE_PERCENT = 5, 5
-"""A queue needs attention if this many of its recent jobs failed, and this share of them."""
+"""Minimum count and percentage of recent failures for a queue to need attention."""
 
 
 def unusual(
     activity: ServerActivity, troubled: Collection[str] = (), failing: Collection[str] = ()
 ) -> Iterator[tuple[str, str]]:
-    """Yield the unusual facts of a server and of its queues, as in `Diagnoses.facts`.
+    """Yield unusual observations about a server and its queues, for `Diagnoses.facts`.
 
-    The findings of the `troubled` and the `failing` queues already have some of these facts.
+    Some facts are omitted for queues in `troubled` or `failing`, because their findings already
+    include them.
     """
     for word, errors in refusals.rising_counts(activity).items():
         fact = f"the server answered other clients with {errors}"
@@ -53,7 +54,7 @@ def of_queue(
 ) -> Iterator[tuple[str, bool]]:
     """Yield each fact of a queue, and whether it is unusual."""
     history = queue.history or History()
-    if queue.stands_still and not has_finding:  # whose evidence would say it again
+    if queue.stands_still and not has_finding:  # A finding would already include this.
         waiting, busy = max(queue.after.waiting, queue.after.held), queue.standstill.busy
         running = "" if busy is None else f"the newest active job has run for {lasting(busy)}"
         yield sentences(f"{jobs_are(waiting)} waiting, and none was picked up", running), True
@@ -90,7 +91,7 @@ def _of_scheduler(scheduler: Scheduler, prefix: str, history: History) -> tuple[
     }
     if len(runs) < FEW:
         return fact, pending > 1
-    # A job's id ends in the time for which it was planned, so a cron pattern needs no parser.
+    # Job IDs end with their scheduled time, so there is no need to parse cron patterns.
     actual, planned = _median_gap([*runs.values()]), scheduler.every / 1000 or _median_gap([*runs])
     is_off = not planned / RATE_FACTOR <= actual <= planned * RATE_FACTOR
     return f"{fact}, and has run every {lasting_precisely(actual)}", is_off or pending > 1
@@ -106,7 +107,7 @@ def _is_off_schedule(queue: QueueSamples) -> bool:
 
 
 def _is_growing(queue: QueueSamples) -> bool:
-    """Return whether jobs arrive at least as fast as a backlog is worked off."""
+    """Return whether the queue has an unexpected backlog that is growing."""
     rates, after = trends.rates(queue), queue.after
     if rates is None or after.is_paused or queue.expected.accepted_wait is not None:
         return False
@@ -116,7 +117,7 @@ def _is_growing(queue: QueueSamples) -> bool:
 
 
 def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
-    """Yield the known bugs of the queue's BullMQ version whose symptom is among its facts."""
+    """Yield the known bugs in the queue's BullMQ version that match its symptoms."""
     is_limited = queue.before.is_limited or bool(queue.history and queue.history.limits.used)
     symptoms = {
         Symptom.EXTRA_RUN: _is_off_schedule(queue),
@@ -132,7 +133,7 @@ def _matching_bugs(queue: QueueSamples) -> Iterator[str]:
 
 
 def concerns(activity: ServerActivity) -> Iterator[Concern]:
-    """Yield the queues that must not be called healthy, although they may have no finding."""
+    """Yield concerns for queues that look unhealthy, even if they have no finding."""
     for queue in activity.seen_queues:
         history = queue.history or History()
         longest_run = max((job.started or 0 for job in history.active), default=0)
@@ -155,7 +156,7 @@ def _has_many_failures(queue: QueueSamples) -> bool:
 
 
 def states(activity: ServerActivity) -> Iterator[QueueState]:
-    """Yield a row for each queue, including those that only their workers know of."""
+    """Yield a table row for each queue, including queues that have workers but no keys."""
     are_hidden = isinstance(activity.clients, Unseen) or activity.after.get("role") == "slave"
     for queue in activity.seen_queues:
         workers, counts = len(activity.workers_of(queue.queue)), queue.after.counts
@@ -177,7 +178,7 @@ def states(activity: ServerActivity) -> Iterator[QueueState]:
 
 
 def doubtful(activity: ServerActivity) -> Iterator[str]:
-    """Yield the queues that stand still, although it is too early for a finding."""
+    """Yield the queues that appear stuck, but not for long enough to report a finding."""
     for queue in activity.seen_queues:
         has_worker = activity.workers_of(queue.queue) or activity.nameless_workers
         is_deserted = queue.stands_still and not (has_worker or queue.after.is_paused)

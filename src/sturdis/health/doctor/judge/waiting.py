@@ -1,4 +1,4 @@
-"""Finds out why jobs wait and nobody takes them."""
+"""Diagnose why waiting jobs are not being picked up."""
 
 import math
 
@@ -22,24 +22,24 @@ __all__ = [
 ]  # fmt: skip
 
 LONG_SECONDS = 600
-"""How long a rate limit may hold jobs back, or the same jobs keep all workers busy, before that is
-a problem; until then it is a note."""
+"""How long a rate limit or busy workers may block jobs before a note becomes a finding."""
 
 
 def explain(
     queue: QueueSamples, activity: ServerActivity, commands: Commands
 ) -> Diagnosis | str | None:
-    """Return why nobody takes the jobs of a queue.
+    """Explain why a queue's jobs are not being picked up.
 
     Returns:
-        A diagnosis, or a note if that may be intended; None: jobs are fetched, or none waits.
+        A diagnosis, a note if the wait may be intentional, or None if the queue is not stuck.
     """
     if not queue.stands_still or queue.after.is_paused:
         return _paused(queue, activity, commands) if queue.stands_still else None
     connected, still = activity.workers_of(queue.queue), queue.standstill
     runs = bool(connected) or still.checked is not None
-    evicts = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # and refuses nothing
-    # At maxmemory a new worker can neither fetch nor set `stalled-check`; only its name shows it.
+    evicts = activity.after.get("maxmemory_policy", "").startswith("allkeys")  # No OOM errors
+    # At maxmemory, a new worker cannot fetch jobs or set `stalled-check`, so it can only be
+    # detected by its connection name.
     if (runs or queue.queue in activity.only_named) and memory.is_full(activity) and not evicts:
         return _refused(queue, activity)
     limit = _rate_limit(queue)
@@ -63,13 +63,13 @@ def _rate_limit(queue: QueueSamples) -> float | None:
 
 
 def _may_be_served(queue: QueueSamples, activity: ServerActivity) -> bool:
-    """Return whether a job is locked by a worker that may be connected without its name."""
+    """Return whether a job may be locked by a worker with an unnamed connection."""
     is_unknown = queue.after.active is None or activity.has_unnamed_clients
     return queue.after.is_worked_on and is_unknown
 
 
 def _is_busy(queue: QueueSamples, activity: ServerActivity) -> bool:
-    """Return whether every worker is occupied. One with a free slot blocks in a read."""
+    """Return whether all workers are busy. A worker with a free slot is in a blocking read."""
     connected = activity.workers_of(queue.queue)
     if not connected:
         return _may_be_served(queue, activity)
@@ -88,11 +88,11 @@ STOP_ONE_WORKER = (
 def _paused(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> Diagnosis:
     waited, unserved = queue.standstill.waited, workers.unserved_for(queue)
     oldest = f". The next job in line was added {lasting(waited)} ago" if waited else ""
-    # Bull records no events, and those of BullMQ are trimmed.
+    # The pause event may be missing: Bull records no events, and BullMQ trims them.
     pauses = queue.history.of_kind("paused") if queue.history else []
     held = min(pauses[-1].age, unserved) if pauses and unserved is not None else unserved
     by = queue.after.paused_by
-    quoted = by.replace("`", "'")  # in backticks it is not wrapped, so it cannot start a line
+    quoted = by.replace("`", "'")  # Text in backticks is never wrapped onto a new line.
     close = f"Call {'queue' if queue.after.is_of_bull else 'worker'}.close() in the handler instead"
     who = f"The queue was paused `{quoted}`" if by else "A user or an application paused the queue"
     return Diagnosis(

@@ -1,4 +1,4 @@
-"""Diagnoses waiting jobs that no pause or limit explains: workers are gone, elsewhere or idle."""
+"""Diagnose waiting jobs caused by missing, misconfigured or idle workers."""
 
 from collections.abc import Iterator, Sequence
 
@@ -28,7 +28,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import counted, lasting
 
 CHECK_SECONDS = 30
-"""Time between two checks for stalled jobs, unless a worker has another `stalledInterval`."""
+"""The default `stalledInterval`: the time between checks for stalled jobs."""
 
 RECONNECT_SECONDS = 20
 """BullMQ's longest delay between two attempts to reconnect."""
@@ -62,7 +62,7 @@ NOT_NOW = (
 
 
 def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
-    """Return the evidence that jobs wait and none is fetched."""
+    """Describe the evidence that jobs are waiting but not being fetched."""
     waiting, finished = f"{jobs_are(queue.after.waiting)} waiting", _last_finished(queue)
     if queue.after.due:
         waiting += f" ({queue.after.due:,} delayed and overdue)"
@@ -76,7 +76,7 @@ def standstill(queue: QueueSamples, activity: ServerActivity) -> str:
 
 
 def _last_finished(queue: QueueSamples) -> float | None:
-    """Return the seconds since a job finished; None if a later one may have left no trace."""
+    """Return the seconds since a job last finished, or None if auto-removal may hide one."""
     history, last_kept = queue.history or History(), queue.standstill.finished
     if ends := history.of_kind("completed", "failed"):
         return max(0, ends[-1].age if last_kept is None else min(ends[-1].age, last_kept))
@@ -93,7 +93,7 @@ def explain(queue: QueueSamples, activity: ServerActivity, commands: Commands) -
 
 
 def unserved_for(queue: QueueSamples) -> float | None:
-    """Return for how many seconds a job has waited while none was fetched; None if unknown."""
+    """Return how many seconds jobs have waited without any being fetched, or None."""
     still, history = queue.standstill, queue.history or History()
     # A job with a delay was added long before it began to wait.
     ready = max((job.waited for job in history.waiting), default=still.waited)
@@ -135,9 +135,9 @@ def _unconnected(
 
 
 def _ignores_jobs(queue: QueueSamples) -> bool:
-    """Return whether a worker checked for stalled jobs while these waited, and fetched none.
+    """Return whether a worker ran a stalled check while jobs waited, but fetched none.
 
-    The `stalled-check` key alone shows nothing: it outlives a killed worker by up to 30 s.
+    The `stalled-check` key alone is not proof, because it outlives a killed worker by up to 30s.
     """
     history, still = queue.history, queue.standstill
     if history is None or history.checked is None or still.checked is None:
@@ -228,7 +228,7 @@ def _other_keys(evidence: str, library: Library) -> Diagnosis:
 
 
 def _late_clock(queue: QueueSamples, evidence: str, commands: Commands) -> Diagnosis | None:
-    """Diagnose a late worker clock: `stalled-check` was just set, but holds an old timestamp."""
+    """Diagnose a slow worker clock from a fresh `stalled-check` key with an old timestamp."""
     marked, left = queue.history.checked if queue.history else None, queue.standstill.checked
     if marked is None or left is None or left > CHECK_SECONDS or marked < CLOCK_SECONDS:
         return None
@@ -292,7 +292,7 @@ def _silent(queue: QueueSamples, activity: ServerActivity) -> Diagnosis | None:
         "the process is suspended, as on a serverless platform between requests",
         "the worker's event loop is blocked",
     ]
-    if not queue.after.is_of_bull:  # Bull goes on checking for stalled jobs during a pause
+    if not queue.after.is_of_bull:  # Bull still checks for stalled jobs while paused.
         causes.append("worker.pause(true) was called")
     causes += _defect_causes(queue, activity)
     return Diagnosis(
@@ -364,7 +364,7 @@ def _idle(queue: QueueSamples, activity: ServerActivity, commands: Commands) -> 
     if blocked := [worker for worker in workers[:WORKERS_SHOWN] if worker.blocks]:
         kills = (commands.redis("client", "kill", "addr", worker.address) for worker in blocked)
         restart += "\nOr only make them reconnect:\n  " + "\n  ".join(kills)
-    # Without a check for stalled jobs either, the worker has done nothing at all.
+    # If it has not run a stalled check either, the worker was probably never started.
     is_unstarted = _has_never_run(queue, workers) and queue.has_lost_its_mark
     run = "call worker.run(), or remove `autorun: false`" if _has_never_run(queue, workers) else ""
     unnamed = "a worker checked for stalled jobs while these jobs waited, but it is not connected"

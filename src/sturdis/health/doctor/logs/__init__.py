@@ -1,1 +1,1 @@
-"""`sturdis doctor --logs`: the errors of Redis and its clients in a log, with cause and cure."""
+"""`sturdis doctor --logs`: explain Redis and client errors in a log, and suggest fixes."""

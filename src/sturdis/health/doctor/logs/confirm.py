@@ -1,4 +1,4 @@
-"""Checks whether the server still has the condition that an error in a log reports."""
+"""Check whether the conditions behind logged errors still exist on the server."""
 
 from collections.abc import Callable, Mapping
 
@@ -15,7 +15,7 @@ RESTART_SECONDS = 60
 
 
 class ServerNow(Struct, frozen=True):
-    """The current state of a server that has accepted our login."""
+    """The current state of a server, read after authenticating."""
 
     info: Mapping[str, str]
     """The fields of INFO; empty if it is refused."""
@@ -35,19 +35,20 @@ class ServerNow(Struct, frozen=True):
     failed_logins: Mapping[str, float] = {}
     """Seconds since the last failed login, by its reason, such as `unknown_user`."""
     has_stopped_workers: bool = False
-    """Whether doctor found workers missing or refused. Other workers being connected then does
-    not show that an error is over."""
+    """Whether `doctor` found missing or rejected workers.
+
+    If so, other connected workers do not prove that an error is resolved."""
     last_completion: float | None = None
     """Seconds since a job completed; None if none was seen."""
 
     @property
     def uptime(self) -> int | None:
-        """Seconds since the server started; None if INFO does not say."""
+        """Seconds since the server started, or None if INFO does not report it."""
         seconds = self.info.get("uptime_in_seconds", "")
         return int(seconds) if seconds.isdecimal() else None
 
     def started_during(self, tally: Tally) -> bool:
-        """Return whether an error began before the server's start, and ended at about that time."""
+        """Return whether an error began before the server started and ended around that time."""
         first, last = tally.first.time, tally.last.time
         if self.uptime is None or not (first and first.epoch and last and last.epoch):
             return False
@@ -68,7 +69,7 @@ class Comparison(Struct, frozen=True):
 NOT_NOW = "so the error is over, or it came from another server"
 
 FULL = 0.9
-"""Share of a limit at which it counts as reached, since usage varies from moment to moment."""
+"""Fraction of a limit at which it counts as reached, since usage fluctuates."""
 
 
 def _limit(used: int, limit: int, shown: Callable[[int], str], name: str) -> Comparison | None:

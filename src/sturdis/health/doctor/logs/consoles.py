@@ -16,10 +16,10 @@ from sturdis.health.doctor.logs.lines import Log
 from sturdis.health.doctor.logs.times import time_of
 
 MAX_BYTES = 64 * 1024 * 1024
-"""An export is converted in memory. A larger one is searched as plain text."""
+"""Size limit for converting an export in memory. Larger exports are searched as plain text."""
 
 ORDER_SAMPLE = 200
-"""Lines whose times decide whether a log is in reverse order."""
+"""Number of lines sampled to detect whether a log is in reverse chronological order."""
 
 MESSAGE_KEYS = (
     "message", "msg", "textpayload", "log", "line", "content", "text", "body", "raw", "logs",
@@ -51,7 +51,10 @@ Entries = list[tuple[int, str]]
 
 
 def normalize(name: str, content: Iterable[bytes]) -> tuple[Log, Iterable[bytes]]:
-    """Return a log's description and its text in UTF-8. A plain log in order is only streamed."""
+    """Return a log's metadata and its content as UTF-8.
+
+    Plain-text logs in chronological order are streamed without conversion.
+    """
     chunks = text.in_utf8(iter(content))
     head = next(chunks, b"")
     sample = head.decode(errors="replace").split("\n", ORDER_SAMPLE)[:ORDER_SAMPLE]
@@ -127,7 +130,7 @@ def _csv_entries(whole: str, header_index: int, delimiter: str) -> Entries:
 
 
 def _json_entries(whole: str) -> Entries | None:
-    """Return the entries of JSON documents; None if the text only begins like one."""
+    """Parse JSON documents into log entries, or return None if the text is not JSON."""
     decoder, space = json.JSONDecoder(strict=False), re.compile(r"\S")
     entries: list[str] = []
     position = 0
@@ -143,7 +146,7 @@ def _json_entries(whole: str) -> Entries | None:
 
 
 def _walk(value: object) -> Iterator[str]:
-    """Yield the entries in a JSON value, however deep the console has wrapped them."""
+    """Recursively yield the log entries in a JSON value."""
     match value:
         case [{"field": _, "value": _}, *_]:  # CloudWatch Logs Insights
             cells = [cell for cell in value if isinstance(cell, dict)]
@@ -191,7 +194,7 @@ def _as_text(record: Mapping[str, object]) -> str | None:
 
 
 def _best_time(candidates: Iterable[str]) -> str:
-    """Return the first time that has a zone, else the first that can be parsed, else nothing."""
+    """Return the first valid timestamp, preferring those with a time zone, or "" if none."""
     local = ""
     for written in candidates:
         time = time_of(written.lower().encode(errors="replace"))
@@ -226,7 +229,7 @@ def message_of(fields: Mapping[str, object]) -> str:
 
 
 def first_of(fields: Mapping[str, object], keys: Iterable[str]) -> str:
-    """Return the first text or number under one of the keys; empty if there is none."""
+    """Return the first string or number found under any of the keys, or an empty string."""
     values = (fields.get(key) for key in keys)
     return next(
         (str(value) for value in values if value and isinstance(value, str | int | float)), ""

@@ -48,8 +48,8 @@ FACTS = {
     "short_timeout": "the timeout is no longer than a worker's blocking read",
     "long_timeout": "the timeout is longer than a worker's default blocking read",
 }
-"""The wording of each fact, by name. An unlisted fact `logs.ID` means that the log also has
-errors of the kind ID."""
+"""Maps fact names to descriptions. Facts named `logs.ID` are not listed; they mean that the log
+also contains errors of kind ID."""
 
 BLOCKING_READ_MS = 10_000
 
@@ -68,13 +68,13 @@ def facts(tally: Tally, server: ServerNow | None, *, is_over: bool) -> set[str]:
             names.add("logged_by_server")
     if server:
         names.update(_history(tally, server))
-    if server and not is_over:  # today's settings may be what ended the error
+    if server and not is_over:  # the settings may have been changed since, to fix the error
         names.update(_network(tally, server), _topology(server), _logins(tally, server))
     return names
 
 
 def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], list[str]]:
-    """Return an error's likely causes, and the wording of the facts that selected them.
+    """Return an error's likely causes and descriptions of the deciding facts.
 
     If no known fact supports a cause, the causes that are not ruled out are returned.
     """
@@ -94,7 +94,10 @@ def likely_causes(kind: Kind, known: Collection[str]) -> tuple[Sequence[Cause], 
 
 
 def explanation(causes: Sequence[Cause], known: Collection[str]) -> str:
-    """Word the result of `likely_causes`. A cause is likely only if the facts single it out."""
+    """Format the result of `likely_causes`.
+
+    A cause is only described as likely if it is the only one that the facts support.
+    """
     if len(causes) == 1 and set(causes[0].shown_by).intersection(known):
         return likely(causes[0].why)
     return possible(cause.why for cause in causes) if causes else ""

@@ -1,4 +1,4 @@
-"""Unpacks a log file by its content, whatever its name, and refuses formats that are not logs."""
+"""Unpacks log files, detecting the format by content and rejecting unsupported formats."""
 
 import bz2
 import gzip
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from _typeshed import SupportsRead, WriteableBuffer
 
 MAX_NESTING = 4
-"""Layers of compression and archives. Rotated logs in a .tar.gz have three."""
+"""Maximum depth of nested compression and archives. Rotated logs in a .tar.gz need three."""
 
 ZSTD_STEP = 512
 """Compressed bytes to decode at once. The library has no other limit on the size of its output."""
@@ -41,7 +41,7 @@ _REFUSED = {
     rb"SQLite format 3": "an SQLite database",
     rb"REDIS\d{4}|VALKEY\d{3}|\*\d+\r\n\$\d+\r\n": "a data file of Redis",
 }
-"""Descriptions of formats, by the pattern of their first bytes."""
+"""Maps magic-number patterns to format descriptions."""
 
 _READ_ERRORS = (
     OSError, EOFError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile,
@@ -52,7 +52,9 @@ Unpacked = Iterator[tuple[str, Iterator[bytes]]]
 
 
 def unpack(file: "SupportsRead[bytes]", name: str, depth: int = 0) -> Unpacked:
-    """Yield the name and the content of each log in a file. Read each before taking the next.
+    """Yield the name and content of each log in a file.
+
+    Each log must be consumed before advancing to the next.
 
     Raises:
         UsageError: `usage`: the file is damaged, encrypted, or in a format that is not read.

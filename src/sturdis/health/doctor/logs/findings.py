@@ -38,7 +38,7 @@ many lines: the user has probably cut the log down to that error."""
 MAX_SIGNATURES_SHOWN = 5
 
 EARLIER = "earlier, "
-"""The prefix of the headline of an error that is over."""
+"""Headline prefix for errors that are no longer occurring."""
 
 IF_AGAIN = "nothing is needed now. The steps below apply if the error returns"
 
@@ -57,7 +57,7 @@ _COUNTED = {
     restarts.OF_SERVER: "start without a shutdown",
     restarts.OF_PROCESS: "crash of a process",
 }
-"""What the occurrences are of the kinds that have no message of their own."""
+"""Labels for the error kinds that have no log message to quote."""
 
 ZONE_STEP, ZONE_TOLERANCE = 900, 5
 """Time zones differ by multiples of `ZONE_STEP` seconds."""
@@ -77,7 +77,7 @@ def judge(
     diagnoses, notes = [], [f"read {counted(scan.lines, 'line')} of logs"]
     moments: list[Moment] = []
     for kind in sorted(table.values(), key=lambda kind: bool(_causes(kind, current))):
-        # An error that is over neither explains nor hides one that goes on.
+        # A resolved error must not explain or suppress an ongoing error.
         others = current if kind.id in current else [id_ for id_ in present if id_ not in current]
         if kind.id not in present or not _is_reported(kind, others, present):
             continue
@@ -105,20 +105,21 @@ def judge(
 
 
 def _message(kind: Kind, tally: Tally) -> str:
-    """Return a short name for an error: its first message, or else what was counted."""
+    """Return a short label for an error, using its first message if it has any."""
     for message, value in tally.examples:
         return f'"{message.shown(value)}"'
     return _COUNTED.get(kind.id, "error thrown by BullMQ")
 
 
 def _moments(error: str, tally: Tally, server: ServerNow | None) -> Iterator[Moment]:
-    """Yield the first and the last time of an error, if they can be placed on the UTC axis."""
+    """Yield an error's first and last occurrence, if their times can be converted to UTC."""
     first, last = tally.first.time, tally.last.time
     if not (first and last):
         return
     start, end = first.epoch, last.epoch
     if end is None and server and server.uptime is not None and len(last.readings) == 1:
-        # A server's log has no time zone. If the line is that of its current start, it shows it.
+        # Server logs have no time zone, but it can be inferred from the uptime if this line records
+        # the most recent startup.
         started, span = server.now - server.uptime, last.since(first) or 0
         offset = (started - last.readings[0] + ZONE_TOLERANCE) % ZONE_STEP
         if error == _COUNTED[restarts.OF_SERVER] and offset <= 2 * ZONE_TOLERANCE:
@@ -188,7 +189,7 @@ def _diagnosis(
     else:
         library = clients.Library(_client(tally, scan, server))
         no_step = "update n8n, or report the error there" if library.client == "n8n" else EXAMINE
-        if kind.id in _COUNTED:  # its own step tells the causes apart, so that comes first
+        if kind.id in _COUNTED:  # the general step identifies the cause, so list it first
             advice = steps(*library.steps(kind, *causes))
         else:
             advice = library.advice(causes, *library.steps(kind))
@@ -238,7 +239,10 @@ def _with_age(diagnosis: Diagnosis, tally: Tally, now: float | None) -> Diagnosi
 
 
 def _client(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
-    """Return the client that logged an error: by the error, else its process, else the workers."""
+    """Detect which client library logged an error.
+
+    The error text is checked first, then the process's other lines, then the connected workers.
+    """
     line = tally.last
     of_error = clients.named_in(owners.record(line.before + line.after, line.following))
     for message, _value in tally.examples:
@@ -249,7 +253,7 @@ def _client(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
 
 
 def _filled(do: str, commands: Commands) -> str:
-    """Replace the placeholders in advice. Other braces, as in JavaScript, stay."""
+    """Fill in the placeholders in advice, leaving other braces (such as JavaScript) intact."""
     advice = {
         "acl_log": commands.redis("acl", "log"),
         "bgsave": commands.redis("bgsave"),

@@ -1,6 +1,6 @@
 """The kinds of errors that a log may show, loaded from the files in `table/`.
 
-The order of the table is that of the findings: causes come before their symptoms.
+Findings are reported in table order, which lists causes before their symptoms.
 """
 
 import re
@@ -18,7 +18,6 @@ from sturdis.health.doctor.logs.text import stems
 from sturdis.model.report import Severity
 
 Texts = Mapping[str, Sequence[str]]
-"""Messages, by the source that they come from."""
 
 Origin = Literal["messages", "network", "generic", "codes"]
 
@@ -28,18 +27,18 @@ class Remedy(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     why: str = ""
     do: str = ""
-    """Steps on the server or in the environment. They name no option of a client."""
+    """Client-independent steps to take on the server or in the environment."""
     options: Sequence[str] = ()
-    """Settings whose spelling depends on the client, by their names in `options.toml`."""
+    """Client-specific settings, referenced by their names in `options.toml`."""
     code: str = ""
     """Steps that need a change of the application's code."""
 
 
 class Cause(Remedy, frozen=True):
-    """One of several possible causes of an error. The facts are those of `evidence.FACTS`."""
+    """A possible cause of an error. Fact names refer to `evidence.FACTS`."""
 
     shown_by: Sequence[str] = ()
-    """If one of these facts holds, causes without such support are left out."""
+    """Facts that support this cause. If any of them holds, unsupported causes are omitted."""
     ruled_out_by: Sequence[str] = ()
     """If one of these facts holds, this cause is left out."""
     only_if_shown: bool = False
@@ -54,15 +53,15 @@ class Kind(Remedy, frozen=True):
     """None for a harmless message. `what`, if set, is then printed as a note."""
     what: str = ""
     causes: Sequence[Cause] = ()
-    """The likeliest first."""
+    """Possible causes, most likely first."""
     causes_of: str = ""
-    """The id of a kind whose causes this one shares."""
+    """The ID of another kind to inherit the causes from."""
     refusal: str = ""
     """The error in `server_errors.REFUSALS` that supplies a missing `what` or `do`."""
     messages: Texts = {}
     """Messages that only Redis, its clients or BullMQ produce."""
     network: Texts = {}
-    """Messages of any network client. The address or the stack trace decides whose they are."""
+    """Generic network errors, attributed to a service by their address or stack trace."""
     generic: Texts = {}
     """Common phrases, which count only if their line or its stack trace names Redis."""
     codes: Texts = {}
@@ -82,9 +81,10 @@ class Kind(Remedy, frozen=True):
     only_with: Sequence[str] = ()
     """This kind is reported only if the log also has one of these; empty means always."""
     at_start: bool = False
-    """Whether the error keeps a server from starting, so that a later start shows its end."""
+    """Whether the error prevents server startup, so a later successful start means it is resolved.
+    """
     is_risk: bool = False
-    """Whether the message only warns of future harm, and stops no job by itself."""
+    """Whether the message only warns about a risk and does not currently block any jobs."""
 
 
 CONNECTION = (
@@ -93,7 +93,7 @@ CONNECTION = (
     "protected_mode", "quota", "refused", "reset", "sentinels", "socket_path", "socket_timeout",
     "tls_mismatch", "unknown_host", "unreachable", "url_as_host", "wrong_password",
 )  # fmt: skip
-"""The kinds that keep a client from having a connection."""
+"""Error kinds that prevent a client from connecting or staying connected."""
 
 _COMMANDS = (
     "auth|blmove|brpoplpush|bzpopmin|client|cluster|config|eval|evalsha|hello|info|lmove|lpos|"
@@ -124,7 +124,7 @@ _TOKEN = re.compile(r"\{[a-z]*\}|[a-z0-9]+")
 
 @dataclass(frozen=True, eq=False)
 class Message:
-    """The text of an error as its source has it; case and punctuation do not matter."""
+    """A known error message. Matching ignores case and punctuation."""
 
     text: str
     kind: Kind
@@ -133,12 +133,12 @@ class Message:
 
     @cached_property
     def tokens(self) -> Sequence[str]:
-        """Its words and fields, in lower case."""
+        """The message's words and placeholders, in lowercase."""
         return _TOKEN.findall(self.text.lower())
 
     @cached_property
     def words(self) -> frozenset[bytes]:
-        """Its words, without its fields."""
+        """The message's words, excluding placeholders."""
         return frozenset(token.encode() for token in self.tokens if token not in FIELDS)
 
     @cached_property
@@ -207,7 +207,7 @@ def _of_kind(kind: Kind) -> Iterator[Message]:
 
 
 def narrowed(kind: Kind, value: str) -> Kind:
-    """Return the kind that a message of `kind` has with this address or command."""
+    """Return a more specific kind that matches the address or command, or `kind` itself."""
     for narrower in load().values():
         if narrower.narrows == kind.id and re.search(narrower.where, value):
             return narrower

@@ -1,4 +1,4 @@
-"""Log lines and their tallies: where and when an error occurred, and which process logged it."""
+"""Tracks where and when each error occurred in a log, and which process logged it."""
 
 import re
 from dataclasses import dataclass, field
@@ -58,17 +58,17 @@ class Line:
 
     @property
     def time(self) -> Time | None:
-        """Its timestamp; None if it has none."""
+        """The line's timestamp, or None if it has none."""
         return time_of(self.before.removeprefix(self.process[1]).lstrip(b" |"), self.after)
 
     @property
     def process(self) -> Process:
-        """The process that wrote it."""
+        """The process that wrote this line."""
         return self.log.family, owners.prefix_of(self.before)
 
     @property
     def latest_time(self) -> Time | None:
-        """Its timestamp, or else that of the next line of its process, as an upper bound.
+        """The line's timestamp, or the same process's next timestamp as an upper bound.
 
         BullMQ prints errors with console.error, so they often lack the time that other lines have.
         """
@@ -106,9 +106,9 @@ class Tally:
         self.first = self.last = line
         self.last_by_process = {line.process: line}
         self.longest_pause = 0.0
-        """Most seconds between successive occurrences in a process; 0 if unknown."""
+        """Longest gap in seconds between consecutive occurrences in a process, or 0 if unknown."""
         self.examples: dict[tuple[Message, str], None] = {}
-        """Messages of the table, each with its address or number masked for printing."""
+        """The matched messages, each with its address or number redacted for display."""
         self._added = line
         self._beginnings: set[bytes] = set()
 
@@ -151,7 +151,7 @@ class Tally:
 
 
 def count(tallies: dict[str, Tally], key: str, line: Line) -> Tally:
-    """Count a line under a key, and return that tally."""
+    """Record a line under `key` and return the occurrences for that key."""
     if key in tallies:
         tallies[key].add(line)
     else:

@@ -1,4 +1,4 @@
-"""Merges the findings of logs into those of the server.
+"""Merges log findings into server findings.
 
 A log adds evidence and steps. It never removes or replaces what the server itself shows.
 """
@@ -48,10 +48,10 @@ IN_QUEUES: Mapping[str, tuple[str, ...]] = {
     "sandbox": ("jobs.aborted",),
     "stalled": _OF_STALLS,
 }
-"""For each kind, the server's present findings for which it is only further evidence."""
+"""Maps each error kind to the active server findings that it only adds evidence to."""
 
 _ADDS_STEPS = ("data_denied", "disk_full", "max_clients", "readonly")
-"""Kinds that know the cause, or a fix in the client, which the server's finding does not."""
+"""Error kinds that provide a cause or a client-side fix that the server finding lacks."""
 
 _REFUTED_BY = {"data_denied": "persistence.folder"}
 """Kinds whose advice cannot help if the server has this finding: a deleted directory has no
@@ -61,7 +61,7 @@ _STOPS_WORKERS = {f"logs.{kind}" for kind in (*timeline.BLOCKING, restarts.OF_PR
 
 
 def merged(of_log: Sequence[Diagnosis], of_server: Sequence[Diagnosis]) -> tuple[Diagnosis, ...]:
-    """Return all findings. A problem in both lists keeps the server's id, with both evidences."""
+    """Merge both lists. Duplicates keep the server finding's ID and combine their evidence."""
     combined, only_logged, renamed = [*of_server], [], {}
     server_ids = {finding.id for finding in of_server}
     for logged in of_log:

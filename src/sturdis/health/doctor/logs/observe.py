@@ -1,4 +1,4 @@
-"""Reads the state of a server that the errors in a log are compared with."""
+"""Reads the current server state for comparison with the errors in a log."""
 
 import time
 from collections.abc import Sequence

@@ -9,7 +9,7 @@ from sturdis.model import providers
 Owner = Literal["redis", "other", "unknown"]
 
 REDIS_PORTS = frozenset({*range(6378, 6400), 16379, 25061, 26379, 26380, 26381})
-"""6378 is Memorystore's with TLS, 25061 DigitalOcean's."""
+"""Common Redis ports, including 6378 (Memorystore with TLS) and 25061 (DigitalOcean)."""
 
 OTHER_PORTS = frozenset({11211, 11434, 15672, 25060, 26257, 27017, 27018, 27019, 50051, 54322})
 """Well-known high ports of other services. Any other high port may be a managed Redis."""
@@ -46,7 +46,7 @@ _CONTINUES = re.compile(
     rb"(?:^|\s)at \S.*[:)]|  \W?\w+\W?: |\w: .*,\s*$|\b(?:port|hostname): | code: .err_|"
     rb"[\[\]{}],?\s*$|--> |--- |   \|"
 )
-"""A frame, a property or a bracket of an error that Node prints over several lines."""
+"""Matches a stack frame, property or bracket in a multi-line Node.js error."""
 
 _PROPERTY = rb"""\b%s\\?["']?[:=] ?\\?["']?([^\s'",\\}]+)"""
 _HOST_PROPERTY = re.compile(_PROPERTY % b"(?:address|hostname)")
@@ -58,14 +58,14 @@ _ATTEMPT = re.compile(
 _INDENTED = re.compile(rb"(?:[^|]*\| )?\s")
 
 PREFIX = r"\[pod/[^\]]+\]|(?:\d+\|)?[a-zA-Z][\w.@-]{0,80}(?= *\|) *"
-"""The name of a process, as kubectl, pm2 and Compose put it in front of each line."""
+"""Matches the process name that kubectl, pm2 and Compose prepend to each line."""
 _PREFIX = re.compile(rb"(?:\x1b(?: |\[[\d;]+m))?(%s)" % PREFIX.encode())
 
 RECORD_LINES = 16
 """Maximum number of lines after an error that are searched for its stack trace."""
 
 NEIGHBOURS = 2
-"""Lines before and after an error that may name the service that it is about."""
+"""Number of lines before and after an error to search for a service name."""
 
 
 def prefix_of(line: bytes) -> bytes:
@@ -105,7 +105,7 @@ def of_neighbours(error: bytes, preceding: bytes, following: bytes) -> Owner:
     after = [
         line for line in following.splitlines()[: 2 * RECORD_LINES] if prefix_of(line) == prefix
     ]
-    if b"[cause]" in error.partition(b"\n")[0]:  # the error that wraps it is above its own frames
+    if b"[cause]" in error.partition(b"\n")[0]:  # the outer error precedes its stack frames
         before = [line for line in before if not _CONTINUES.search(line)]
     adjacent = [*before[-NEIGHBOURS:], *after[length : length + NEIGHBOURS]]
     related = b"\n".join(line for line in adjacent if _ERROR.search(line) or _ATTEMPT.search(line))
@@ -138,7 +138,10 @@ def _is_redis_host(host: str) -> bool:
 
 @lru_cache(maxsize=256)
 def of_place(place: str, target: tuple[str, int] | None) -> Owner:
-    """Return whose address this is; `target` is the host and port of a Redis, if one is known."""
+    """Return which service an address belongs to.
+
+    `target` is the Redis host and port, if known.
+    """
     host, port = _split(place)
     if port in REDIS_PORTS or (target and port == target[1]):
         return "redis"
@@ -152,7 +155,7 @@ def of_place(place: str, target: tuple[str, int] | None) -> Owner:
 
 
 def of_error(error: bytes, place: str) -> Owner:
-    """Return whose error this is, by its line and stack trace, if its address does not say."""
+    """Attribute an error to a service by its text when the address is inconclusive."""
     if _CLIENT.search(error):
         return "redis"
     if _OTHERS.search(error):
@@ -175,7 +178,10 @@ def is_error(before: bytes, after: bytes) -> bool:
 
 @lru_cache(maxsize=256)
 def shown_place(place: str) -> str:
-    """Return an address if it is safe to show; a misread URL puts its password there."""
+    """Redact an address unless it is known to be safe.
+
+    A misparsed URL can put the password in the host field.
+    """
     host, port = _split(place)
     if _PLACE.fullmatch(place) and (_NUMERIC.fullmatch(host) or _is_redis_host(host)):
         return place

@@ -1,4 +1,4 @@
-"""Recognizes crash loops in logs: a server that starts without a shutdown, a process that dies."""
+"""Detects server and application crash loops in logs."""
 
 import re
 from collections.abc import Iterator
@@ -6,13 +6,13 @@ from collections.abc import Iterator
 from sturdis.health.doctor.logs.lines import MAX_PROCESSES, Line, Process, Tally
 
 OF_SERVER, OF_PROCESS = "server_restarts", "process_restarts"
-"""The kinds in the table under which the loops are reported."""
+"""The error kinds used to report crash loops."""
 
 FEWEST = 3
-"""Crashes that make a loop."""
+"""Minimum number of crashes that counts as a crash loop."""
 
 LONGEST_GAP = 3600
-"""Seconds between two crashes after which the second does not continue the loop."""
+"""Crashes further apart than this are not part of the same crash loop."""
 
 _MARKS = {
     b" is starting oo0o": re.compile(rb"(?P<start> is starting oo0o)"),
@@ -26,27 +26,27 @@ _MARKS = {
         re.MULTILINE,
     ),
 }
-"""Patterns for the lower-case text of a log, each after a word that is cheaper to search for."""
+"""Patterns for lowercase log text, keyed by a substring that serves as a fast pre-check."""
 
 
 def marks(text: bytes) -> Iterator[re.Match[bytes]]:
-    """Yield the starts, shutdowns and crashes in a text. The group's name tells which it is."""
+    """Yield a match for each start, shutdown or crash. The group name is the event type."""
     for word, pattern in _MARKS.items():
         if word in text:
             yield from pattern.finditer(text)
 
 
 class RestartCounter:
-    """Follows the marks of some logs in their order."""
+    """Tracks start, shutdown and crash events in log order."""
 
     def __init__(self) -> None:
         self._running: set[Process] = set()
         """The servers that have started, and have not been shut down since."""
         self._series: dict[tuple[str, Process], tuple[Tally, Line]] = {}
-        """The latest series of crashes of each mark and process, with its last line."""
+        """The latest run of crashes and its last line, keyed by event type and process."""
 
     def add(self, mark: str, line: Line) -> None:
-        """Note the mark in a line."""
+        """Record a start, shutdown or crash event."""
         if mark == "shutdown":
             self._running.discard(line.process)
         elif mark != "start" or line.process in self._running:
@@ -65,7 +65,7 @@ class RestartCounter:
         self._series[key] = tally, line
 
     def loops(self) -> dict[str, Tally]:
-        """Return the longest loop of a server and of another process, by their kinds."""
+        """Return the longest server and application crash loops, keyed by error kind."""
         loops = {}
         for (mark, _process), (tally, _last) in sorted(
             self._series.items(), key=lambda series: series[1][0].count

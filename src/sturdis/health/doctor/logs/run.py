@@ -1,4 +1,4 @@
-"""Reads logs, and compares their errors with the server if one is named."""
+"""Reads logs and compares their errors with the server state, if a server is specified."""
 
 import time
 from collections.abc import Iterable, Sequence
@@ -31,16 +31,16 @@ def examine(
     ignore: Sequence[str] = (),
     expect: Sequence[str] = (),
 ) -> Diagnoses:
-    """Return the problems in logs, with those of the server if there is one.
+    """Diagnose the logs, and also the server if one is available.
 
     Args:
-        logs: The name and the open file of each log. It may be compressed, or an archive.
-        title: The name of all of them in the result.
-        target: As for `doctor`. It need not answer: the log may be that of its failed start.
-        spec: As for `doctor`.
-        store: As for `doctor`, which then needs a server.
-        ignore: As for `doctor`.
-        expect: As for `doctor`.
+        logs: The name and open file of each log. Files may be compressed or archived.
+        title: The display name for the logs in the result.
+        target: Same as in `doctor`. May be unreachable, as after a failed startup.
+        spec: Same as in `doctor`.
+        store: Same as in `doctor`. Requires a server.
+        ignore: Same as in `doctor`.
+        expect: Same as in `doctor`.
 
     Raises:
         UsageError: `usage`: the log cannot be read; or an address or a rule is invalid.
@@ -72,7 +72,10 @@ def examine(
 
 
 def _named_place(located: ResolvedTarget) -> tuple[str, int] | None:
-    """Return host and port; None if nobody named the server, which is then no evidence."""
+    """Return the host and port, or None if the user did not specify the server.
+
+    An auto-detected server may be unrelated to the log.
+    """
     is_named = located.origin in (TYPED, TARGET_VARIABLE)
     return (located.address.host.lower(), located.address.port) if is_named else None
 

@@ -1,7 +1,7 @@
 """Counts the errors in logs, in one pass and in bounded memory.
 
-Python's `re` would try each of some hundred patterns at each byte. So the words of a block are
-looked up first, and only the messages whose words are all there are searched for.
+Python's `re` would try hundreds of patterns at every byte. To avoid that, each block's words are
+collected first, and a message is only searched for if the block contains all of its words.
 """
 
 import re
@@ -17,16 +17,17 @@ from sturdis.health.doctor.logs.lines import Line, Log, Process, Tally, count
 from sturdis.health.doctor.logs.text import AHEAD, Block
 
 MAX_EXAMPLES = 3
-"""Distinct messages to keep of each kind."""
+"""Maximum number of distinct messages to keep per error kind."""
 
 MAX_UNKNOWN, MAX_SIGNATURES = 5, 500
-"""Distinct unknown Redis errors, and distinct other errors, to keep. The rest is counted as one."""
+"""Limits on distinct unknown Redis errors and distinct other errors. Any beyond the limit are
+counted together."""
 
 MAX_GROUPED = 5_000
 """Application errors to group per log. Signatures are slow, so the rest is only counted."""
 
 REPEATED = 3
-"""Times that a server must log an unknown error for it to be reported."""
+"""An unknown server error is only reported if it is logged at least this many times."""
 
 TAIL_BLOCKS = 3
 """Blocks at the end of each log that are searched for signs of recovery."""
@@ -56,7 +57,7 @@ _NEGATION = re.compile(rb"\b(?:not?|never|false|cron|until|before|waiting)\b|err
 
 @dataclass
 class Ending:
-    """Signs of life in the last part of a process's log. None means that there is no such line."""
+    """Activity at the end of a process's log. A field is None if no line matched."""
 
     timed: Line | None = None
     """The latest line with a timestamp."""
@@ -73,7 +74,10 @@ class Ending:
 
 @dataclass
 class Scan:
-    """The errors in some logs. An empty key holds those beyond the limit of distinct errors."""
+    """The errors found in a set of logs.
+
+    Errors beyond the limit on distinct errors are counted under the empty key.
+    """
 
     logs: list[Log] = field(default_factory=list)
     certain: dict[str, Tally] = field(default_factory=dict)
@@ -82,20 +86,20 @@ class Scan:
     The known kinds are listed in "the table": the TOML files in `health/doctor/logs/table/`.
     """
     unowned: dict[str, Tally] = field(default_factory=dict)
-    """Network errors that name no service, by the id of their kind."""
+    """Network errors that do not mention a service, keyed by error kind."""
     unknown: dict[str, Tally] = field(default_factory=dict)
-    """Redis errors that the table lacks, by their first words."""
+    """Unrecognized Redis errors, keyed by their first few words."""
     of_bullmq: dict[str, Tally] = field(default_factory=dict)
-    """Errors thrown by BullMQ or Bull that the table lacks, by signature."""
+    """Unrecognized errors thrown by BullMQ or Bull, keyed by signature."""
     of_application: dict[str, Tally] = field(default_factory=dict)
     """All remaining errors, by signature."""
     of_server: dict[str, Tally] = field(default_factory=dict)
-    """Errors that a server logs repeatedly and that the table lacks, by signature."""
+    """Unrecognized errors that the server logged repeatedly, keyed by signature."""
     has_others: bool = False
     """Whether some network errors belong to another service."""
     endings: dict[Process, Ending] = field(default_factory=dict)
     clients: dict[Process, set[str]] = field(default_factory=dict)
-    """The Redis clients that each process names at the start or the end of its log."""
+    """The Redis client libraries mentioned at the start or end of each process's log."""
 
     @property
     def lines(self) -> int:
@@ -104,7 +108,7 @@ class Scan:
 
     @property
     def has_several_logs(self) -> bool:
-        """Whether a line number needs the name of its log."""
+        """Whether more than one log was scanned, so line numbers need a file name."""
         return len(self.logs) > 1
 
 
@@ -116,7 +120,10 @@ def scan(chunks: Iterable[bytes], target: tuple[str, int] | None = None) -> Scan
 def scan_all(
     logs: Iterable[tuple[str, Iterable[bytes]]], target: tuple[str, int] | None = None
 ) -> Scan:
-    """Return the errors in named logs. Those at the host and port `target` are about Redis."""
+    """Scan (name, content) pairs for errors.
+
+    Network errors for `target`, a host and port, are attributed to Redis.
+    """
     scanner = _Scanner(target)
     for name, content in logs:
         scanner.read(*consoles.normalize(name, content))
@@ -145,13 +152,13 @@ class _Scanner:
         self._result = Scan()
         self._codes = Scan()
         self._counted: dict[str, int] = {}
-        """The last line in which each kind was counted; a line may have several of its messages."""
+        """The last line counted for each kind, so that a line with several matches counts once."""
         self._certain: set[str] = set()
-        """The kinds that have a message which is certainly of Redis."""
+        """Error kinds with at least one message that is known to come from Redis."""
         self._repeats: dict[tuple[Message, bytes], Tally] = {}
-        """The tally for each matched text that needs no context. An outage repeats few texts."""
+        """Caches context-independent matches, since an outage repeats the same few messages."""
         self._foreign_until = 0
-        """The last line of the latest error of another service, with its properties."""
+        """The line on which the most recent non-Redis error ends, including its properties."""
         self._grouped = 0
         self._restarts = restarts.RestartCounter()
         self._by_stem, self._vocabulary = _index()
@@ -180,7 +187,7 @@ class _Scanner:
     def _read_block(self, log: Log, block: Block) -> None:
         stems = text.stems(block.text)
         words = self._vocabulary.intersection(stems.split())
-        explained: set[int] = set()  # the offsets at which those lines end
+        explained: set[int] = set()  # end offsets of the lines already matched
         for line, match, message in _in_lines(log, block, self._matches(block, words)):
             if message and self._count(block, line, match, message) and not message.kind.only_with:
                 explained.add(block.text.find(b"\n", match.start()))
@@ -311,7 +318,7 @@ class _Scanner:
     def _owner(
         self, block: Block, line: Line, match: re.Match[bytes], message: Message, value: str
     ) -> tuple[owners.Owner | None, str]:
-        """Return whose error a message is (None if it is no error), and its address or value."""
+        """Return a message's source (None if it is not an error) and its address or value."""
         if message.origin == "messages":
             return "redis", value
         place = value.rstrip(".:)]}\\") if message.has_place else ""
@@ -345,14 +352,14 @@ class _Scanner:
         count(unknown, gist if gist in unknown or len(unknown) < MAX_UNKNOWN else "", line)
 
     def result(self) -> Scan:
-        """Return the scan, without tallies that repeat a kind of error on weaker evidence.
+        """Return the scan result, keeping only the strongest evidence for each error kind.
 
-        Errors known to be about Redis displace those that name no service. Within either group,
-        full messages displace bare error codes.
+        Confirmed Redis errors take precedence over errors that do not mention a service. Within
+        each group, full messages take precedence over bare error codes.
         """
         result, codes = self._result, self._codes
         result.certain |= self._restarts.loops()
-        # A server logs some harmless errors once, at its start.
+        # The server logs some harmless errors once per startup.
         starts = result.certain["ready"].count if "ready" in result.certain else 0
         result.of_server = {
             signature: tally
@@ -371,7 +378,7 @@ _Match = tuple[re.Match[bytes], Message | None]
 def _unexplained(
     block: Block, patterns: Iterable[re.Pattern[bytes]], explained: set[int]
 ) -> list[_Match]:
-    """Return one match for each line whose end offset is not in `explained`."""
+    """Return one match per line, skipping lines that were already matched."""
     by_line: dict[int, _Match] = {}
     for pattern in patterns:
         for match in pattern.finditer(block.text):
@@ -396,7 +403,7 @@ def _introduces(block: Block, line: Line, offset: int, explained: set[int]) -> b
 def _in_lines(
     log: Log, block: Block, matches: Iterable[_Match]
 ) -> Iterator[tuple[Line, re.Match[bytes], Message | None]]:
-    """Yield the matches that begin in the block, in order; at the same offset, the longer first."""
+    """Yield each match that starts in the block with its line, by offset and longest first."""
     content, number, previous = block.text, block.line, 0
     for match, message in sorted(matches, key=lambda pair: (pair[0].start(), -pair[0].end())):
         offset = match.start()

@@ -12,7 +12,7 @@ BLOCK = 64 * 1024
 """Maximum number of bytes searched at once. A longer line is searched in pieces."""
 
 AHEAD = 4096
-"""Bytes of the next block that are appended, so that a stack trace or a cut line is complete."""
+"""Overlap with the next block, so that stack traces and split lines are not cut off."""
 
 MAX_CONTROL_SHARE = 0.04
 """Share of control characters above which a block is not text. Compressed data has about 0.09."""
@@ -22,7 +22,8 @@ _NORMALIZED = bytes(1 if byte in _CONTROLS else byte for byte in bytes(range(256
 """Maps letters to lower case and control characters to 0x01, so that one pass does both."""
 
 _COLOUR = re.compile(rb"\[[0-9;]{1,24}m")
-"""An ANSI colour code without its ESC byte, which pasting drops and JSON escapes."""
+"""Matches an ANSI color code without the ESC byte, which is lost in pasted text and escaped in
+JSON."""
 _ESCAPE = re.compile(rb"\\(?:[nrt]|u[0-9a-f]{4}|x[0-9a-f]{2}|033)")
 _ENTITY = re.compile(rb"&(?:#x?[0-9a-f]{2,4}|quot|apos|gt|lt|nbsp);")
 
@@ -34,17 +35,17 @@ class Block(Struct, frozen=True):
     end: int
     """Where the next block begins in `text`."""
     line: int
-    """The number of its first line."""
+    """The line number at which the block starts."""
     breaks: int
     """The number of line breaks before `end`."""
     raw: bytes
-    """The same lines as `text`, as the log has them."""
+    """The same lines as `text`, before normalization."""
     behind: bytes
-    """The end of the previous block, as the log has it."""
+    """The raw bytes at the end of the previous block."""
 
     @property
     def is_binary(self) -> bool:
-        """Whether some of it is not text, such as gzip data appended to a plain log."""
+        """Whether the block contains binary data, such as gzip appended to a plain log."""
         if b"\x01" in self.text:
             is_dense = self.text.count(b"\x01") > MAX_CONTROL_SHARE * len(self.text)
             if is_dense or re.search(rb"\x1f\x8b\x08|PK\x03\x04|\xfd7zXZ|1AY&SY", self.raw):
@@ -85,7 +86,8 @@ def in_utf8(chunks: Iterator[bytes]) -> Iterator[bytes]:
         else:
             chunks = (part.encode() for part in codecs.iterdecode(chunks, "utf-16", "replace"))
     for chunk in chunks:
-        # Without its NULs, unmarked UTF-16 is ASCII. logrotate's copytruncate leaves NULs too.
+        # Stripping NULs turns BOM-less UTF-16 into ASCII. logrotate's copytruncate also leaves
+        # NULs.
         stripped = chunk.replace(b"\0", b"")
         yield stripped if b"\n" in first or b"\n" in chunk else stripped.replace(b"\r", b"\n")
 
@@ -106,9 +108,10 @@ _HEX_DIGITS = b"0123456789abcdef"
 
 
 def stems(lowered: bytes) -> bytes:
-    """Return the words of a text between spaces, without hex digits: `connect` becomes `onnt`.
+    """Return space-separated words with hex digits removed (`connect` becomes `onnt`).
 
-    Without times, numbers and ids, most lines of a log are equal, and only one of them is kept.
+    Most log lines are identical once timestamps, numbers and IDs are removed, so duplicates are
+    dropped.
     """
     lines = set(lowered.translate(_SPACED, _HEX_DIGITS).split(b"\n"))
     return b" %s " % b" ".join(lines)

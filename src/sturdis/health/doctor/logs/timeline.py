@@ -1,6 +1,7 @@
-"""Decides whether an error is over, from later lines, the server's uptime and its workers.
+"""Decides whether an error is resolved, using later log lines, uptime and workers.
 
-Age alone proves nothing: a process that gave up, or a log that was saved long ago, is silent too.
+An error's age is not enough: the process may have stopped retrying, or the log may have been saved
+long ago.
 """
 
 from sturdis.health.doctor.logs import restarts
@@ -14,23 +15,24 @@ OUTAGES = frozenset({
     "refused", "loopback", "unknown_host", "ipv6", "unreachable", "no_reason", "socket_path",
     "sentinels", "cluster_nodes", "loading", "gave_up", "offline",
 })  # fmt: skip
-"""Kinds that a stopped server causes, and that a new connection ends."""
+"""Error kinds caused by a server outage and resolved by reconnecting."""
 
 SPORADIC = frozenset({
     "reset", "socket_timeout", "command_timeout", "closed", "max_clients", "open_files", "pool",
     "lock_lost", "stalled", "job_missing", "job_state", "sandbox", "heap", "wait_timeout", "busy",
     "no_script", "resharding", "aborted", "oom",
 })  # fmt: skip
-"""Kinds that come and go while jobs complete, so that only a long pause shows their end."""
+"""Intermittent error kinds. Jobs keep completing, so only a long error-free period shows that they
+are resolved."""
 
 BLOCKING = frozenset({*CONNECTION, *OUTAGES, "bad_url"}) - SPORADIC
-"""Kinds that leave a client without any connection while they last."""
+"""Error kinds that leave a client completely disconnected."""
 
 REFUSALS = frozenset({
     "readonly", "masterdown", "noreplicas", "clusterdown", "snapshot_failed", "aof_failed",
     "capacity", "undeclared_key", "old_server", "script_library",
 })  # fmt: skip
-"""Kinds under which a connected worker cannot complete a job."""
+"""Error kinds that prevent a connected worker from completing jobs."""
 
 SERVER_EVENTS = frozenset({"crash", "truncated"})
 
@@ -47,11 +49,11 @@ STABLE_SECONDS = 600
 """Minimum time without a crash before a crash loop counts as over."""
 
 UPTIME_PRECISION = 2
-"""Seconds. The server rounds its uptime and the ages of connections, and logs round their times."""
+"""Allows for rounding in the server's uptime, connection ages and log timestamps."""
 
 
 def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None) -> str:
-    """Return the evidence that an error has ended in every process that had it; else empty."""
+    """Return evidence that every affected process has recovered, or an empty string."""
     if kind.id in (restarts.OF_SERVER, restarts.OF_PROCESS):
         return _stable_since(kind, tally, server) if server else ""
     if kind.at_start:
@@ -69,7 +71,7 @@ def proof_of_end(kind: Kind, tally: Tally, scan: Scan, server: ServerNow | None)
 
 
 def least_age(line: Line, now: float) -> float | None:
-    """Return the seconds that have certainly passed since a line; None if that is unknown."""
+    """Return a lower bound on a line's age in seconds, or None if unknown."""
     time = line.latest_time
     age = time.age(now) if time else None
     return age[0] if age else None
@@ -102,13 +104,13 @@ def _later_start(tally: Tally, scan: Scan, server: ServerNow | None) -> str:
 
 
 def _required_pause(kind: Kind, tally: Tally) -> float:
-    """Return the seconds of silence after which an error counts as over."""
+    """Return how many error-free seconds must pass before an error counts as resolved."""
     minimum = RETRY_SECONDS if kind.id in BLOCKING | REFUSALS else QUIET_SECONDS
     return max(minimum, 2 * tally.longest_pause)
 
 
 def _quiet_seconds(last: Line, ending: Ending) -> float:
-    """Return for how long a process went on logging after its last error; 0 if unknown."""
+    """Return how long a process kept logging after its last error, or 0 if unknown."""
     time = ending.timed.time if ending.timed else None
     return (time.since(last.latest_time) if time else None) or 0
 
@@ -118,7 +120,7 @@ def _from_log(kind: Kind, tally: Tally, last: Line, ending: Ending, *, with_name
     is_quiet = quiet >= _required_pause(kind, tally)
     is_one_outage = tally.longest_pause <= RETRY_SECONDS
     if ending.completed and ending.completed.is_after(last):
-        # One misconfigured Queue keeps failing between the jobs that its process completes.
+        # A misconfigured Queue can keep failing while the same process completes jobs.
         was_stopped = not ending.completed_between(tally.first, last) and is_one_outage
         if (kind.id in BLOCKING | REFUSALS and (is_quiet or was_stopped)) or (
             kind.id in SPORADIC and is_quiet
@@ -151,7 +153,7 @@ def _from_server(kind: Kind, tally: Tally, last: Line, ending: Ending, server: S
 
 
 def _from_reconnects(kind: Kind, tally: Tally, age: float | None, server: ServerNow) -> str:
-    # A worker that was connected during the error says nothing about the process that had it.
+    # A worker that stayed connected throughout does not show that the failing process recovered.
     if age is None or not server.worker_ages or max(server.worker_ages) > age + UPTIME_PRECISION:
         return ""
     is_one_restart = tally.longest_pause <= RETRY_SECONDS and server.started_during(tally)

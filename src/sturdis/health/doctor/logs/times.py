@@ -21,8 +21,8 @@ class Time(Struct, frozen=True):
     epoch: float | None = None
     """Whole seconds since the epoch; None if the line has no date or no time zone."""
     readings: tuple[float, ...] = ()
-    """Seconds since the epoch, with a missing zone taken as UTC. Empty without a full date.
-    01/02/2026 has two readings, the likelier first."""
+    """Candidate Unix times, assuming UTC if there is no time zone. Empty without a full date. An
+    ambiguous date such as 01/02/2026 has two candidates, most likely first."""
 
     def since(self, other: "Time | None") -> float | None:
         """Return the seconds from `other` to this time; None if they cannot be compared."""
@@ -33,7 +33,7 @@ class Time(Struct, frozen=True):
         return min((own - theirs for own in self.readings for theirs in other.readings), key=abs)
 
     def age(self, now: float) -> tuple[float, float] | None:
-        """Return the least and the greatest possible age in seconds; None if it is unknown."""
+        """Return the minimum and maximum possible age in seconds, or None if unknown."""
         margin = MAX_ZONE_OFFSET if self.epoch is None else 0
         ages = [now - time for time in self.readings if time <= now + margin + MAX_CLOCK_SKEW]
         return (max(0, min(ages) - margin), max(ages) + margin) if ages else None
@@ -60,7 +60,7 @@ _LEADING_EPOCH = re.compile(r"\[?(1\d{9})(?:\.?(\d{3})\d{0,6})?\b")
 
 @lru_cache(maxsize=32)
 def time_of(before: bytes, after: bytes = b"") -> Time | None:
-    """Return a line's time, from its lower-case text before and after a message; None if absent.
+    """Parse the timestamp from the lowercase text around a message, or return None.
 
     After the message only a JSON field counts, since any other time there is part of the error.
     """
@@ -68,7 +68,7 @@ def time_of(before: bytes, after: bytes = b"") -> Time | None:
     if epoch := _LEADING_EPOCH.match(head):
         return _in_utc(float(f"{epoch[1]}.{epoch[2] or 0}"))
     field = _JSON_FIELD.search(head)
-    # A time in front of JSON is the logger's. One inside may be a job's `timestamp`.
+    # Prefer the logger's timestamp before the JSON. A time inside it may be a job's `timestamp`.
     match = TIMESTAMP.search(head.partition("{")[0])
     if not match and "{" in head:
         field = field or _JSON_FIELD.search(after.decode(errors="replace"))
@@ -97,7 +97,7 @@ def _parsed(match: re.Match[str]) -> Time:
 
 
 def _dates(date: str) -> list[tuple[int, int, int]]:
-    """Return each year, month and day that a written date may mean."""
+    """Return every (year, month, day) interpretation of a date string."""
     if not re.search(r"\d{4}", date):
         return []
     numbers = [int(number) for number in re.findall(r"\d+", date)]

@@ -1,4 +1,4 @@
-"""Recognizes errors that the table lacks, finds who threw them, and masks their secrets."""
+"""Detects errors that match no known kind, finds their origin, and masks secrets."""
 
 import json
 import re
@@ -32,7 +32,7 @@ HINTS = {
 """Fast patterns for possible errors. Each runs only on a block that has the words of its key."""
 
 CLASS_HINTS = {b"rror": re.compile(rb"rror"), b"xption": re.compile(rb"xception")}
-"""Fast patterns for the names of error classes, by the end of such a name's `text.stems`."""
+"""Fast patterns for error class names, keyed by the suffix of their `text.stems`."""
 
 MAX_TRACE_LINES = 30
 
@@ -163,19 +163,20 @@ _TRANSPARENT = re.compile(
     r"(?:^|[( ])(?:node:|internal/|native|events\.js)|/classes/errors/"
     r"|node_modules/(?:cron-parser|msgpackr|luxon|lodash|semver|tslib|uuid)/"
 )
-"""Frames of Node and of BullMQ's dependencies. Whoever called them is responsible."""
+"""Matches frames in Node.js and BullMQ's dependencies. Errors there are attributed to the caller.
+"""
 _NETWORK = re.compile(r"\b(?:getaddrinfo|connect|read|write) E[A-Z]{2}|fetch failed")
 _RELAYS = re.compile(
     r"^async |callProcessJob|processFn|handlers\.|onFailed|/sandbox\.[jt]s"
     r"|Job\.finished|^[^(]*/bull/lib/job\.js"
 )
-"""Frames in which BullMQ or Bull awaits the application's code, or rebuilds an error of it."""
+"""Matches frames where BullMQ or Bull awaits application code or rethrows its errors."""
 
 
 def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
-    """Return who threw an error, by the innermost frame of its stack trace.
+    """Determine where an error was thrown from its innermost stack frame.
 
-    A processor's error also has frames of the worker, but only further out.
+    Errors from a processor also include worker frames, but further up the stack.
 
     Args:
         error: Its message and the stack trace that follows.
@@ -183,7 +184,7 @@ def thrower(error: str, preceding: Sequence[bytes]) -> Thrower:
     """
     if re.match(r"(?:.*Error: )?BullMQ: ", error):
         return "bullmq"
-    if _NETWORK.search(error.partition("\n")[0]):  # `owners` has given it to another service
+    if _NETWORK.search(error.partition("\n")[0]):  # already attributed to another service
         return "application"
     frames = _NODE_FRAME.findall(error)
     if not frames and preceding and _content(preceding[-1])[0].startswith(" "):

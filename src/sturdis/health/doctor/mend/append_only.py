@@ -19,7 +19,7 @@ class OldFile:
 
 @dataclass(frozen=True)
 class SwitchOnFacts:
-    """What is known before a server's append-only file is turned on."""
+    """The state of a server and its files before the AOF is enabled."""
 
     target: str
     is_on: bool
@@ -34,7 +34,7 @@ class SwitchOnFacts:
     keys: int
     """Number of keys in the server's first non-empty database."""
     free: int | None
-    """Free space on the disk; None: not known."""
+    """Free disk space in bytes, or None if unknown."""
     neighbours: tuple[Neighbour, ...] | NotVisible = ()
 
     @property
@@ -46,7 +46,7 @@ class SwitchOnFacts:
 
 @dataclass(frozen=True)
 class SwitchOnPlan:
-    """What `--append-only` does."""
+    """The planned steps for `--append-only`."""
 
     facts: SwitchOnFacts
     agreed: str
@@ -54,12 +54,12 @@ class SwitchOnPlan:
 
     @property
     def target(self) -> str:
-        """The server."""
+        """The server's display name."""
         return self.facts.target
 
     @property
     def outline(self) -> Outline:
-        """What is shown before the plan is confirmed."""
+        """The summary shown before asking for confirmation."""
         steps, notes, facts = [], [], self.facts
         if facts.old:
             steps.append(

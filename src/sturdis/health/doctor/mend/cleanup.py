@@ -24,7 +24,7 @@ from sturdis.queues.undo_file import Export
 from sturdis.text.units import counted, human_bytes
 
 ALWAYS = 1 << 53
-"""A time that is after any job's, in milliseconds."""
+"""A timestamp later than any job timestamp."""
 
 SAVING = ("queues clean", "--keep", "0s", "--until-free")
 """The equivalent command that exports the jobs before it deletes them."""
@@ -35,7 +35,7 @@ SHOWN = 12
 
 @dataclass(frozen=True)
 class CleanupPlan:
-    """What `--free-memory` deletes."""
+    """The jobs and events that `--free-memory` will delete."""
 
     target: str
     use: MemoryUse
@@ -47,7 +47,7 @@ class CleanupPlan:
 
     @property
     def outline(self) -> Outline:
-        """What is shown before the plan is confirmed."""
+        """The summary shown before asking for confirmation."""
         usage = (
             f"Memory usage is {self.use}. Deleting stops when it drops to {ENOUGH_PERCENT}% of "
             "maxmemory."
@@ -80,7 +80,7 @@ def _row(share: MemoryShare) -> tuple[str, str, str]:
 
 @dataclass(frozen=True)
 class Freed:
-    """What was deleted."""
+    """The result of `--free-memory`."""
 
     target: str
     before: MemoryUse
@@ -90,7 +90,7 @@ class Freed:
     coverage: Coverage = field(default_factory=Coverage)
     """How complete the search for queues was. There is no search unless memory is full."""
     nodes: "tuple[Freed, ...]" = ()
-    """Of a Redis Cluster, the result on each master; the other fields are then their sums."""
+    """Per-master results for a Redis Cluster. The other fields then hold the totals."""
 
 
 def sum_freed(target: str, nodes: Sequence[Freed]) -> Freed:
@@ -140,7 +140,7 @@ def free_memory(
         before = memory_use(link)
         if before.is_low:
             return Freed(name, before, before)
-        everything = Retention(completed=-ALWAYS / 1000)  # also where a worker's clock is ahead
+        everything = Retention(completed=-ALWAYS / 1000)  # even if a worker's clock is ahead
         plan = clean.plan(link, (), everything, progress=searching, whole_node=True)
         if plan.size < memory.WORTH_CLEANING:
             return Freed(name, before, before, coverage=plan.coverage)

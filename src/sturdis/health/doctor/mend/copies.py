@@ -1,6 +1,9 @@
-"""`doctor --copies`: finds data that only a kept copy has; docs/repair.md#with-sentinels.
+"""`doctor --copies`: finds data that exists only in a pre-sync backup.
 
-A kept copy is a server's old AOF, set aside before the server synced from a new master.
+See docs/repair.md#with-sentinels.
+
+A pre-sync backup is a copy of a server's old AOF, saved before the server synced from a new master.
+See docs/repair.md#with-sentinels.
 """
 
 import os
@@ -36,13 +39,14 @@ MOVING = (
     "wait", "paused", "active", "delayed", "prioritized", "priority", "waiting-children", "stalled",
     "marker", "events", "id", "pc",
 )  # fmt: skip
-"""Keys of a queue that change as its jobs move on. The jobs are compared instead."""
+"""Queue keys that change as jobs are processed. The jobs themselves are compared instead."""
 
 EXPIRING = (b":lock", b":stalled-check", b":limiter")
 """Suffixes of a queue's short-lived keys, which are not compared."""
 
 ANY_RELEASE = 5
-"""The BullMQ major version assumed for queues that record none. Any will do: nothing is written."""
+"""The BullMQ major version to assume if a queue records none. The value does not matter because
+nothing is written."""
 
 READS: dict[str, Command] = {
     "string": ("GET",), "hash": ("HGETALL",), "set": ("SMEMBERS",),
@@ -50,17 +54,17 @@ READS: dict[str, Command] = {
 }  # fmt: skip
 
 AT_ONCE = 1000
-"""Most elements that the master is asked for in one command; even, since some come in pairs."""
+"""Maximum number of elements per command. Must be even, because some elements come in pairs."""
 
 
 class Compared(Struct, frozen=True):
-    """A kept copy, compared with the master."""
+    """The result of comparing a pre-sync backup with the master."""
 
     path: Path
     jobs: Sequence[Conflict] = ()
     """The jobs that the master lacks."""
     keys: Sequence[bytes] = ()
-    """The keys with something that the master lacks, those of `jobs` among them."""
+    """Keys containing data that is missing from the master, including the keys for `jobs`."""
     unknown: str = ""
     """Why the comparison is incomplete; empty if it is complete."""
 
@@ -71,10 +75,10 @@ class Compared(Struct, frozen=True):
 
 
 def find(folder: Path) -> list[Path]:
-    """Return the kept copies of a deployment's data folder, or the folder if it is a copy.
+    """Return the pre-sync backups in a data directory, or the directory if it is a backup.
 
     Raises:
-        UsageError: `usage`: it is neither.
+        UsageError: `usage`: the path is not a Sentinel data directory or a pre-sync backup.
     """
     if data_folder.is_group(folder):
         return [*map(Path, members.copies(folder))]
@@ -99,7 +103,7 @@ def is_kept_by(server: Reached, copy: Path) -> bool:
 
 
 def remove(copy: Path) -> None:
-    """Delete a copy. It is renamed first, so that a half-deleted one is not taken for a copy.
+    """Delete a copy, renaming it first so that a partial deletion cannot look valid.
 
     Raises:
         DataError: `data.not_writable`.
@@ -109,10 +113,10 @@ def remove(copy: Path) -> None:
 
 
 def compare(copy: Path, master: Link, work: Path) -> Compared:
-    """Load a duplicate of a copy in the empty folder `work`, and compare it with the master."""
+    """Compare a saved copy with the master, using the empty directory `work` to load it."""
     reason = "no Redis or Valkey binary is installed"
     try:
-        # A pod's copy does not say which release wrote it.
+        # A copy taken from a pod does not record which server version wrote it.
         for server in binaries.installed():
             try:
                 return _compare_with(server.path, copy, master, work / "data")
@@ -147,7 +151,7 @@ def _not_compared(copy: Path, link: Link) -> Iterator[str]:
 
 
 def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
-    """Return the jobs of an export that the master does not have, and what the export lacks."""
+    """Return the exported jobs missing from the master, and any gaps in the export."""
     saved = restore_file.read(file)
     options = Options(release=0 if all(saved.releases.values()) else ANY_RELEASE)
     with Masters(master) as masters:
@@ -162,7 +166,7 @@ def _lacking_jobs(master: Link, file: Path) -> tuple[list[Conflict], list[str]]:
 
 
 def _lacking_keys(copy: Link, master: Link, copy_queues: Sequence[Queue]) -> Iterator[bytes]:
-    """Yield the keys of a copy whose content is not all in the same key of the master."""
+    """Yield the keys in a copy that contain data missing from the master."""
     (keyspace_info,) = client.ask(copy, [("INFO", "keyspace")])
     for db in map(int, re.findall(r"^db(\d+):", text(keyspace_info), re.MULTILINE)):
         in_db = [queue for queue in copy_queues if (queue.db or 0) == db]

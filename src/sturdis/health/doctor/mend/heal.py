@@ -28,8 +28,8 @@ LONGEST_SECONDS = 120.0
 """Upper bound on the write pause, however long a rewrite takes."""
 
 OF_THE_FILE = re.compile(r"MISCONF .*\bAOF\b")
-"""The error after a failed write of the append-only file (Redis 7.0 to 8.0, Valkey 8.1 to 9.1);
-after a failed snapshot it begins with MISCONF too."""
+"""Matches the error for a failed AOF write (Redis 7.0 to 8.0, Valkey 8.1 to 9.1). The MISCONF
+prefix is not enough, because failed snapshots use it too."""
 
 
 CUT_SHORT = (
@@ -48,34 +48,34 @@ class WriteState(Enum):
 
 @dataclass(frozen=True)
 class RefusedWrites:
-    """How a server reacts to writes."""
+    """The result of sending a test write to a server."""
 
     target: str
     state: WriteState
     reply: str
-    """The reply to a write that changes nothing."""
+    """The server's reply to the no-op write."""
     is_on: bool = True
-    """Whether its append-only file is on."""
+    """Whether the append-only file is enabled."""
     is_stubborn: bool = False
     """Whether this server version keeps refusing writes until `appendonly` is turned off and on."""
     is_cut_short: bool = False
-    """Whether its file may contain zeros that a full disk left."""
+    """Whether the AOF may contain zero bytes caused by a full disk."""
 
 
 @dataclass(frozen=True)
 class HealPlan:
-    """What `--heal` does."""
+    """The planned steps for `--heal`."""
 
     target: str
     seen: str
     agreed: str
     """The command line that runs this plan without confirmation."""
     is_refusing: bool = True
-    """Whether writes are refused; False: the file only needs a rewrite."""
+    """Whether writes are being rejected. If False, the file only needs a rewrite."""
 
     @property
     def outline(self) -> Outline:
-        """What is shown before the plan is confirmed."""
+        """The summary shown before asking for confirmation."""
         title = f"Plan: repair the append-only file of {self.target}"
         rewrite = (
             "Run BGREWRITEAOF to write all data from memory to a new file. This is the only way to "
@@ -109,10 +109,10 @@ class Healed:
 
     target: str
     steps: tuple[str, ...]
-    """Empty: there was nothing to heal."""
+    """The steps performed. Empty if no repair was needed."""
     seconds: float
     nodes: "tuple[Healed, ...]" = ()
-    """Of a Redis Cluster, the result on each master."""
+    """Per-master results for a Redis Cluster."""
 
 
 def longest_hold(rewrite_seconds: float) -> float:
@@ -121,7 +121,7 @@ def longest_hold(rewrite_seconds: float) -> float:
 
 
 def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
-    """Return the plan; None: writes are accepted, and the file shows no sign of damage.
+    """Return the repair plan, or None if writes succeed and the AOF appears intact.
 
     Raises:
         TargetError: `target.not_healed`: writes are refused for another reason.
@@ -142,10 +142,10 @@ def heal_plan(seen: RefusedWrites, commands: Commands) -> HealPlan | None:
 
 
 def is_stubborn(product: str, version: tuple[int, ...]) -> bool:
-    """Return whether a release still refuses writes after a successful rewrite.
+    """Return whether a server version still rejects writes after a successful rewrite.
 
-    Measured: Redis 7.0 does; Redis 8.0, Valkey 8.1 and Valkey 9.1 do not. Releases in between were
-    not tested, and are treated as Redis 7.0.
+    In tests, Redis 7.0 does, while Redis 8.0, Valkey 8.1 and Valkey 9.1 do not. Versions in between
+    are untested and treated like Redis 7.0.
     """
     return version < ((8, 1) if product == "valkey" else (8, 0))
 
@@ -183,7 +183,7 @@ def heal_server(
     agree: Callable[[HealPlan], None],
     done: Callable[[str], None],
 ) -> Healed:
-    """End MISCONF, or replace a file that may contain zeros.
+    """Clear a MISCONF error, or rewrite an AOF that may contain zero bytes.
 
     A server that accepts writes and never refused any is left alone.
 
@@ -224,16 +224,18 @@ def heal_server(
 POLL_SECONDS = 0.05
 
 SETTLE_SECONDS = 2.0
-"""Longest time until writes are accepted after a rewrite, since a thread closes the old file."""
+"""Maximum wait for writes to resume after a rewrite, while a background thread closes the old file.
+"""
 
 FSYNC_SECONDS = 2.5
-"""Longest time until an fsync follows a write: everysec starts one a second, or postpones it."""
+"""Maximum delay between a write and its fsync. With everysec, fsync runs once per second but can be
+postponed."""
 
 RETRY_SECONDS = 2.5
-"""Longest time until a failed write is retried: 1 s, and some tolerance for a busy machine."""
+"""Maximum wait for the server to retry a failed write: 1s, plus a margin for busy machines."""
 
 NOTHING = f"{PREFIX}:heal:nothing"
-"""A key that does not exist: deleting it is a write that changes nothing."""
+"""A nonexistent key, deleted as a no-op write."""
 
 
 @dataclass(frozen=True)
@@ -249,7 +251,7 @@ class HealTarget:
     target: str
 
     def refusing(self) -> RefusedWrites:
-        """Return how the server reacts to a write that changes nothing.
+        """Test whether the server accepts writes by sending a no-op write.
 
         Raises:
             TargetError: The server does not answer. The other methods raise this too.
@@ -270,7 +272,7 @@ class HealTarget:
     def still_fails(self) -> str:
         """Return why a failed write still fails when the server retries it, or an empty string.
 
-        The server retries each second what it could not write. A failed fsync is not retried.
+        The server retries failed writes every second, but does not retry a failed fsync.
         """
         deadline = time.monotonic() + RETRY_SECONDS
         with Link(self.address) as link:
@@ -307,9 +309,9 @@ class HealTarget:
         return ""
 
     def toggle(self, seconds: float) -> str:
-        """Disable and enable the AOF with writes paused. Return why that failed; empty on success.
+        """Turn the AOF off and on with writes paused, and return an error message or "".
 
-        If interrupted, it still switches the file on.
+        The AOF is re-enabled even if the call is interrupted.
         """
         with Link(self.address) as link:
             deadline = time.monotonic() + seconds
@@ -317,7 +319,7 @@ class HealTarget:
             try:
                 self._allowed(link.call("CONFIG", "SET", "appendonly", "no"))
                 try:
-                    self._await_rewrite(link, deadline)  # a running one would block the next
+                    self._await_rewrite(link, deadline)  # a running rewrite would block the next
                 finally:
                     failure = self._switch_on(link, deadline)
                 return failure or self._await_rewrite(link, deadline)
@@ -363,7 +365,7 @@ class HealTarget:
 
 
 def _own_key(link: Link) -> str:
-    """Return a key that does not exist; in a Redis Cluster, one that this node serves."""
+    """Return a nonexistent key. In a Redis Cluster, it hashes to a slot on this node."""
     is_cluster = replies.parse(text(link.call("INFO", "cluster"))).get("cluster_enabled") == "1"
     nodes = link.call("CLUSTER", "NODES") if is_cluster else None
     if not isinstance(nodes, bytes):

@@ -37,13 +37,13 @@ class SwitchedOn:
 
     facts: SwitchOnFacts
     kept: tuple[Path, ...]
-    """Copies of what the server replaced."""
+    """Backup copies of the files that the server overwrote."""
     seconds: float
     """Time taken to enable the AOF; 0 if it was already enabled."""
     next: str
     """The command to run next, which shows how to keep the AOF enabled after a restart."""
     nodes: "tuple[SwitchedOn, ...]" = ()
-    """Of a Redis Cluster, the result on each node; `facts` are then those of the first."""
+    """Per-node results for a Redis Cluster. `facts` then describes the first node."""
 
 
 def switch_on(
@@ -93,7 +93,7 @@ FAILURES = "aof_rewrites_consecutive_failures"
 
 @dataclass(frozen=True)
 class _Server:
-    """A server whose append-only file is turned on."""
+    """The server operations needed to enable the append-only file."""
 
     address: Address
     target: str
@@ -120,7 +120,7 @@ class _Server:
                 do=f"check how much data a crash can lose:\n  {self.commands.sturdis('verify')}",
             )
         aof_path = Path(config["dir"], config.get("appenddirname", config["appendfilename"]))
-        if config["appendonly"] == "yes":  # nothing is replaced, so its folder need not be visible
+        if config["appendonly"] == "yes":  # nothing is overwritten, so no file access is needed
             return SwitchOnFacts(
                 self.target, is_on=True, place=str(aof_path), old=None, snapshot=None, free=None,
                 data=replies.number(info, "used_memory_dataset"), keys=_keys(info),
@@ -160,7 +160,7 @@ class _Server:
         )
 
     def save(self) -> None:
-        """Run BGSAVE and wait. A server that is killed before its AOF is complete loads this."""
+        """Run BGSAVE and wait, in case the server is killed before its AOF is complete."""
         with Link(self.address) as link:
             while "in progress" in text(reply := link.call("BGSAVE")):
                 self._await_save(link)
@@ -292,10 +292,10 @@ def _keep(facts: SwitchOnFacts, commands: Commands) -> Iterator[Path]:
 
 
 def _copy(old: Path) -> Path:
-    """Copy an AOF to an unused name beside it. The copy gets that name only once it is complete."""
+    """Atomically copy an AOF to an unused name in the same directory."""
     backup = Path(free_copy(str(old)))
     partial = backup.with_name(f"{backup.name}.partial")
-    shutil.rmtree(partial, ignore_errors=True)  # of a run that was killed
+    shutil.rmtree(partial, ignore_errors=True)  # left over from a killed run
     partial.mkdir(mode=0o700)
     try:
         for path in _parts(old):

@@ -1,1 +1,1 @@
-"""Collects the facts that `doctor` judges, from servers, files and clusters."""
+"""Collects facts from servers, files and clusters for `doctor` to evaluate."""

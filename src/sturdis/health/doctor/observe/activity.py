@@ -31,7 +31,7 @@ def follow_readers(
         return []
     began = now = time.monotonic()
     until = began + BACK_SECONDS if reopened_readers(earlier) else began
-    followed: dict[str, tuple[Client, float]] = {}  # by address: its last state, and when it opened
+    followed: dict[str, tuple[Client, float]] = {}  # address -> (last state, time opened)
     reconnects: dict[str, Reconnect] = {}
     while not isinstance(latest, Unseen):
         connected = {client.address for client in latest}
@@ -60,7 +60,7 @@ MOST_TRACKED = 300
 
 
 class DepartureLog:
-    """Polls CLIENT LIST for named connections that close, as those of a crashing worker do."""
+    """Polls CLIENT LIST to detect closed named connections, a sign of crashing workers."""
 
     def __init__(self, first: Sequence[Client], look: Callable[[], Clients]) -> None:
         self._look = look
@@ -74,7 +74,7 @@ class DepartureLog:
 
     @property
     def seconds(self) -> float:
-        """For how long connections have been tracked."""
+        """The time since tracking started."""
         return time.monotonic() - self._began
 
     def poll(self) -> None:
@@ -98,16 +98,18 @@ class DepartureLog:
 
 
 SLOW_ENTRIES = 64
-"""Newest entries of SLOWLOG that are read."""
 
 SLOW_ENTRY_BYTES = 32 * 160
-"""The server keeps 32 arguments of a command, and cuts each."""
+"""Estimated size of a SLOWLOG entry, which holds up to 32 truncated arguments."""
 
 SCRIPTS = ("eval", "evalsha")
 
 
 def slow_commands(link: Link, info: Mapping[str, str]) -> list[SlowCommand]:
-    """Return the newest entries of SLOWLOG; none if it is refused. `info` has the server's time."""
+    """Return the newest SLOWLOG entries, or an empty list if the command is denied.
+
+    `info` supplies the server's current time.
+    """
     now = number(info, "server_time_usec") / 1e6 or time.time()
     log = link.call("SLOWLOG", "GET", budget.page(link, SLOW_ENTRIES, SLOW_ENTRY_BYTES))
     entries = (_slow_command(entry, now) for entry in (log if isinstance(log, tuple) else ()))

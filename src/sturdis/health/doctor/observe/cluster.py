@@ -42,7 +42,7 @@ SCRIPT = """echo "disk $(stat -f -c '%a %b %f %S' "$1" 2>&1)"\n"""
 
 
 def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> ContainerFacts | Unseen:
-    """Read the free disk space, and find outdated passwords, by exec in the server's container."""
+    """Exec into the server's container to check free disk space and outdated passwords."""
     command = ["sh", "-c", SCRIPT, "sh", metadata.DATA_FOLDER]
     try:
         ran = streams.run_program(cluster, ref, container, command, seconds=SECONDS)
@@ -56,7 +56,7 @@ def look_inside(cluster: Cluster, spec: Spec, ref: Ref, container: str) -> Conta
 def _disk(output: str) -> Filesystem | Unseen:
     match whole_numbers(output):
         case free, blocks, unused, size:
-            # Without the blocks reserved for root, as df counts.
+            # Exclude the blocks reserved for root, as df does.
             return Filesystem(free * size, (blocks - unused + free) * size)
     return Unseen(
         f"cannot read the disk usage in the container (stat -f): {output.strip() or 'no output'}"
@@ -64,14 +64,14 @@ def _disk(output: str) -> Filesystem | Unseen:
 
 
 ATTEMPTS = 5
-"""How often a change is tried, since controllers change a node at the same time."""
+"""Patches are retried because controllers may modify the node concurrently."""
 
 
 def set_taint(cluster: Cluster, name: str) -> None:
     """Give a node the out-of-service taint, unless it already has it.
 
     Raises:
-        ClusterError: It is refused, or the node does not exist.
+        ClusterError: The request was rejected, or the node does not exist.
     """
     _change(cluster, name, lambda node: [*_others(node), TAINT])
 
@@ -80,7 +80,7 @@ def remove_taint(cluster: Cluster, name: str) -> None:
     """Remove a node's out-of-service taint, if it has one.
 
     Raises:
-        ClusterError: It is refused, or the node does not exist.
+        ClusterError: The request was rejected, or the node does not exist.
     """
     _change(cluster, name, _others)
 
@@ -93,7 +93,7 @@ def _change(cluster: Cluster, name: str, wanted: Callable[[Manifest], list[Manif
     ref = Ref(NODE, name)
     for attempt in range(ATTEMPTS):
         node = cluster.get(ref) or {"metadata": {}, "spec": {}}
-        # A patch replaces the whole list: the version makes sure that nobody changed it meanwhile.
+        # The patch replaces the whole list, so resourceVersion guards against concurrent changes.
         version = {"resourceVersion": node["metadata"].get("resourceVersion", "")}
         try:
             cluster.patch(ref, {"metadata": version, "spec": {"taints": wanted(node)}})
@@ -125,16 +125,16 @@ def find_node(cluster: Cluster, name: str) -> NamedNode:
 
 
 def delete_pod(cluster: Cluster, spec: Spec, uid: str, name: str = "") -> None:
-    """Delete the pod with that uid, without waiting for its node; by default the first pod.
+    """Force-delete the pod with this UID. `name` defaults to the deployment's first pod.
 
     Raises:
-        ClusterError: It is refused.
+        ClusterError: The request was rejected.
     """
     pod = Ref(POD, name or metadata.pod_name(spec), spec.namespace)
     try:
         cluster.delete(pod, uid=uid, at_once=True)
     except ClusterError as error:
-        if error.code != "cluster.conflict":  # its successor exists already
+        if error.code != "cluster.conflict":  # a conflict means the pod was already replaced
             raise
 
 
@@ -179,7 +179,7 @@ class ClusterObserver:
         return None
 
     def _stranded(self, facts: DeploymentFacts) -> Iterator[DeploymentFacts]:
-        """Yield the facts of the other servers' pods that are on nodes that do not report."""
+        """Yield facts for the other server pods that are on unresponsive nodes."""
         for place in self._members():
             pod = None if place.pod == self.place.pod else _there(self._get(place.pod))
             node = self._node_of(pod)
@@ -194,7 +194,7 @@ class ClusterObserver:
                 )
 
     def look(self, routine: Routine | None = None) -> DeploymentFacts:
-        """Collect all facts; what the user may not read is listed as unseen.
+        """Collect all facts, marking anything the user cannot read as unavailable.
 
         Raises:
             ClusterError: `cluster.no_pod`: the deployment does not exist; or the user may not read
@@ -245,7 +245,7 @@ class ClusterObserver:
             pod,
             claim,
             tuple(self._seen(EVENT, self.spec.namespace)),
-            # reading a log through a silent node would wait for a timeout
+            # reading logs from an unresponsive node would block until the timeout
             {} if pod is None or is_lost else kubernetes_pod.logs(self.cluster, pod),
             self._archiver(),
         )
@@ -331,7 +331,7 @@ def _volume_of(attachment: Manifest) -> str:
 
 
 def _refused(error: ClusterError) -> Unseen:
-    """Return why something could not be read.
+    """Convert a cluster error into an `Unseen` result.
 
     Raises:
         ClusterError: `error` itself, if its code is `cluster.unreachable` or `cluster.denied`.

@@ -1,7 +1,7 @@
 """Checks the append-only file in a data folder for damage, even while a server writes to it.
 
-Nothing is changed, and nothing is locked that a server needs. Of a running server each file is read
-up to the size that it had, and its last one may end in the middle of a write.
+The check is read-only and takes no locks that the server needs. For a running server, each file is
+read up to its size when opened, and the last file may end with a partial write.
 """
 
 import os
@@ -69,12 +69,12 @@ class _Reading:
     notes: list[str] = field(default_factory=list)
 
     def add(self, error: DataError) -> None:
-        """Add a reason why no server would start."""
+        """Record a problem that would prevent the server from starting."""
         self.problems.append(LoadRefusal(error.code, error.what, error.why))
 
 
 def look_into(folder: Path) -> DataFiles | NotVisible | Unseen:
-    """Check a folder that the user named, whether it has an RDB, a single or a multi-part AOF."""
+    """Check a user-specified directory containing an RDB, a single AOF or a multi-part AOF."""
     try:
         contents = survey(folder)
         files = _look_into(folder, contents)
@@ -107,7 +107,7 @@ def _look_into(folder: Path, contents: FolderSurvey) -> DataFiles | NotVisible |
 
 
 def _damaged_beside(snapshot: Path) -> str:
-    """Return a note if a snapshot beside the append-only file does not load; else ""."""
+    """Return a note if the snapshot next to the AOF is damaged, or an empty string."""
     is_readable = snapshot.is_file() and os.access(snapshot, os.R_OK)
     if not is_readable or not 0 < snapshot.stat().st_size < SECONDS * BYTES_PER_SECOND:
         return ""
@@ -140,9 +140,9 @@ def look(
     """Check the multi-part append-only file in `folder`.
 
     Args:
-        folder: The data folder.
-        is_live: Whether a server runs on it.
-        parts: The folder in it with the append-only file.
+        folder: The data directory.
+        is_live: Whether a running server is using the directory.
+        parts: The subdirectory that contains the append-only file.
         seconds: The time limit.
     """
     try:
@@ -189,7 +189,7 @@ def _manifest_text(parts: Path) -> bytes:
 
 
 def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) -> None:
-    """Read all files that a start would load."""
+    """Read all files that the server would load at startup."""
     if manifest.base is not None:
         path = parts / os.fsdecode(manifest.base.name)
         _read_base(path, reading, is_live=is_live, is_last=not manifest.increments)
@@ -202,7 +202,7 @@ def _read(parts: Path, manifest: Manifest, reading: _Reading, *, is_live: bool) 
             clock.sleep(AGAIN_SECONDS)
             again = _scan(path, reading)
             if again is None or again.safe_end > scan.safe_end:
-                continue  # it was a write under way, of a value that looks like commands
+                continue  # a partially written value that happened to look like commands
         _judge(path, scan, reading, is_live=is_live, is_last=is_last)
 
 
@@ -255,7 +255,7 @@ def _judge(
         return
     size = counted(cut.size, "byte")
     description = f"{size} after offset {cut.offset} of {path}: {cut.tail.value}"
-    if is_live:  # zero bytes, which no write leaves while it is under way
+    if is_live:  # zero bytes cannot come from an in-progress write
         reading.problems.append(
             LoadRefusal(
                 "data.corrupt", description, "the server is appending new writes after these bytes"

@@ -1,4 +1,4 @@
-"""Reads the recent past of queues: their newest events, and a few jobs of each state."""
+"""Reads recent queue history: the newest events and a sample of jobs in each state."""
 
 import math
 import re
@@ -70,7 +70,7 @@ _Value = TypeVar("_Value", str, frozenset[str])
 
 
 class _Options(Struct, rename="camel"):
-    """The few options of a job that matter here."""
+    """The subset of job options used for diagnosis."""
 
     delay: float | None = None
     attempts: object = None
@@ -83,7 +83,7 @@ class _Options(Struct, rename="camel"):
 def read(
     link: Link, found: Sequence[QueueSnapshot], *, repeats: bool = False
 ) -> dict[Queue, History]:
-    """Return the histories of as many queues as there is time and room for, in the given order.
+    """Read queue histories in order, within the time and reply size limits.
 
     Raises:
         RefusedError: The user may not run a command.
@@ -112,7 +112,7 @@ def all_events(link: Link, snapshot: QueueSnapshot, now_ms: int) -> list[Event]:
 
 
 def server_ms(link: Link) -> int:
-    """Return the server's Unix time in ms; that of this machine if TIME is refused."""
+    """Return the server's Unix time in ms, or the local time if TIME is denied."""
     match link.call("TIME"):
         case (seconds, microseconds) if count(seconds):
             return count(seconds) * 1000 + count(microseconds) // 1000
@@ -227,7 +227,7 @@ def _event(entry: bullmq_events.Event, now_ms: int) -> Event:
 
 
 def _job_ids(reply: Mapping[str, Reply], history: History) -> dict[str, Sequence[str]]:
-    """Return the ids of the jobs to read, by the fields of `History`."""
+    """Return the IDs of the jobs to read, keyed by `History` field name."""
     duplicated = dict.fromkeys(event.job for event in reversed(history.of_kind("duplicated")))
     states: dict[str, Sequence[str]] = {
         "active": texts(reply["active"])[::-1],
@@ -327,6 +327,6 @@ def _option_names(field: Reply) -> frozenset[str]:
 
 
 def _age(at_ms: Reply, now_ms: int) -> float | None:
-    """Return the seconds since a Unix time in ms; None if it is missing, or no such time."""
+    """Return the seconds since a Unix time in ms, or None if it is missing or invalid."""
     is_time = isinstance(at_ms, bytes) and at_ms.isdigit() and len(at_ms) < len(str(2**63))
     return (now_ms - count(at_ms)) / 1000 if is_time and count(at_ms) else None

@@ -1,6 +1,6 @@
 """Reads the failed set, older events and Bull's channels, and finds jobs that were added twice.
 
-The cost grows with the number of jobs, so the rounds of `watch` leave all of this out.
+The cost grows with the number of jobs, so `watch` skips these reads.
 """
 
 import time
@@ -42,12 +42,15 @@ GROWING_FIELDS = ("data", "returnvalue", "stacktrace", "progress")
 
 
 class Listener(AbstractContextManager["Listener"]):
-    """Subscribes to Bull's outcome channels, the only trace of jobs that are removed at once."""
+    """Subscribes to Bull's completed and failed channels.
+
+    These are the only record of jobs that are removed as soon as they finish.
+    """
 
     def __init__(self, link: Link, snapshots: Sequence[QueueSnapshot]) -> None:
         self._subscription: Subscription | None = None
         self._queues: list[Queue] = []
-        # Databases share their channels, so a name that two of them have cannot be told apart.
+        # Pub/sub channels are shared across databases, so skip queue names that are not unique.
         uses = Counter(snapshot.queue.base for snapshot in snapshots)
         of_bull = [
             snapshot
@@ -87,7 +90,7 @@ class Listener(AbstractContextManager["Listener"]):
 
 
 def with_outcomes(link: Link, samples: Sequence[QueueSamples]) -> tuple[QueueSamples, ...]:
-    """Add failures and duplicate jobs to the samples of as many queues as there is time for."""
+    """Add failures and duplicate jobs to the queue samples, within the time limits."""
     by_queue = {sample.queue: sample for sample in samples}
     now_ms = observe_history.server_ms(link)
     failing = [sample for sample in samples if sample.failed_jobs or _has_unread_failures(sample)]
@@ -134,7 +137,7 @@ def with_vitals(link: Link, sample: QueueSamples) -> QueueSamples:
 
 
 def _with_stall_evidence(link: Link, sample: QueueSamples) -> QueueSamples:
-    """Add who holds the locks of active jobs, and all events if jobs have stalled recently."""
+    """Add the lock holders of active jobs, and all events if jobs stalled recently."""
     history, queue = sample.history, sample.queue
     if history is None:
         return sample
@@ -154,7 +157,10 @@ def _with_stall_evidence(link: Link, sample: QueueSamples) -> QueueSamples:
 
 
 def _holder(token: str, *, is_of_bull: bool) -> str:
-    """Return the worker in a lock's token: all of it in Bull, `WORKER:COUNT` since BullMQ 3."""
+    """Extract the worker ID from a lock token.
+
+    Bull uses the ID as the token. BullMQ 3 and later use `WORKER:COUNT`.
+    """
     worker, _colon, count = token.rpartition(":")
     if count.isdecimal():
         return worker
@@ -184,7 +190,7 @@ def _with_failures(
 
 
 def _adds(link: Link, queue: Queue, limit: int, end: float) -> Iterator[twins.Add]:
-    """Yield the newest jobs of each state, until a time of the monotonic clock."""
+    """Yield the newest jobs in each state until the monotonic deadline passes."""
     listed = [("LRANGE", queue.key(part), 0, limit - 1) for part in ("wait", "paused", "active")]
     parts = ("completed", "delayed", "prioritized", "failed")
     scored = [("ZREVRANGE", queue.key(part), 0, limit - 1) for part in parts]

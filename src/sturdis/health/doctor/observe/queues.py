@@ -1,4 +1,4 @@
-"""Samples BullMQ's queues: all of them twice, and the jobs of the busiest."""
+"""Takes two snapshots of every BullMQ queue and samples jobs from the busiest queues."""
 
 import re
 import time
@@ -58,7 +58,7 @@ QUEUES = 100
 """Number of queues whose jobs are sampled in one pipeline."""
 
 SAMPLE_SECONDS = 2.0
-"""Longest time for sampling the jobs of a database."""
+"""Time limit for sampling jobs in one database."""
 
 FAILED = 10
 """Minimum number of failed jobs for which a failure rate is computed."""
@@ -70,25 +70,25 @@ LAST_EVENTS = 200
 """Number of events from which a failure rate is computed; about 50 jobs."""
 
 ACTIVE = 200
-"""Active jobs of a queue that are sampled."""
+"""Number of active jobs to sample per queue."""
 
 ENDS = 200
-"""Jobs that are sampled at each end of the waiting list."""
+"""Number of jobs to sample from each end of the wait list."""
 
 TOP = 10
-"""Newest finished jobs of a queue whose ids are read."""
+"""Number of recent job IDs to read from each of the completed and failed sets."""
 
 COMPARISONS = 2_000_000
-"""Unused, like `LISTS` and `SORTED`; released programs may import them."""
+"""Unused. Kept for backward compatibility, as are `LISTS` and `SORTED`."""
 
 CHECKED = Budget(seconds=3, keys=20_000)
-"""Time and keys that `doctor` spends on `queues check`."""
+"""Time and key limits for running `queues check` as part of `doctor`."""
 
 CHECKED_IF_SMALL = replace(CHECKED, seconds=20)
-"""The budget on a small server, where a slow connection must not leave quiet queues unchecked."""
+"""Small servers get more time, so that idle queues are checked even over a slow connection."""
 
 CHECKED_AGAIN = Budget(seconds=3, keys=500, first_pages=True)
-"""The smaller budget for `queues check` in a round of `watch`."""
+"""The reduced budget used when `watch` runs `queues check` periodically."""
 
 SMALL_SERVER = 5_000
 """On a server with at most this many keys, all keys are checked instead of a sample."""
@@ -114,7 +114,7 @@ def search(
     """Search the databases of one server for queues.
 
     Raises:
-        RefusedError: The user may not run a command; so do the other functions here.
+        RefusedError: A command was denied. Other functions in this module also raise this.
     """
     sample = providers.sample_size(link.address, budget.page(link, SAMPLED))
     return search_queues(
@@ -124,7 +124,7 @@ def search(
 
 
 def find_queues(link: Link) -> list[FoundQueues]:
-    """Return the databases of `search`, without its coverage."""
+    """Return the queues found in each database, without coverage information."""
     return list(search(link).databases)
 
 
@@ -134,9 +134,9 @@ def check_sample(
     names: Collection[Queue] | None = None,
     routine: Routine | None = None,
 ) -> tuple[KeyCheck | Unseen, Sequence[MemoryShare] | Unseen]:
-    """Return what `queues check` finds in a sample of the keys, and what uses the memory.
+    """Run `queues check` on a sample of keys and measure memory usage.
 
-    With `names`, only these queues are checked, and the memory is as it was last measured.
+    If `names` is given, only those queues are checked and the last memory measurement is reused.
     """
     known = routine.known.on(link) if routine and routine.known else None
     shares = known.shares if known else ()
@@ -200,7 +200,10 @@ def watch_some(
     *,
     repeats: bool = False,
 ) -> tuple[QueueSamples, ...]:
-    """Sample the named queues, or all if `names` is None. The others keep their one snapshot."""
+    """Sample the given queues, or all if `names` is None.
+
+    Other queues keep their initial snapshot.
+    """
     if names is None:
         return watch_queues(link, found.databases, wait, repeats=repeats)
     narrowed = (
@@ -303,7 +306,7 @@ def _sample_again(
     )
     try:
         histories = observe_history.read(link, used, repeats=repeats)
-    except RefusedError:  # `left_out` says so; the samples are still worth judging
+    except RefusedError:  # reported by `left_out`; the samples are still usable
         histories = {}
     sampled = iter([(queue, ids) for queue, ids in jobs.items() if queue in after])
     while batch := dict(islice(sampled, QUEUES)):  # the ids of all queues would not fit in memory
@@ -327,10 +330,10 @@ def _is_used(queue: QueueSnapshot) -> bool:
 def _sample_busiest(
     link: Link, database: FoundQueues, samples: dict[Queue, QueueSample]
 ) -> dict[Queue, list[str]]:
-    """Sample the jobs of as many queues as there is time for, and add them to `samples`.
+    """Add job samples to `samples`, busiest queues first, until time runs out.
 
     Returns:
-        For each of these queues the ids of jobs in the sample of all keys.
+        For each sampled queue, the job IDs found in the database's key sample.
     """
     end = time.monotonic() + SAMPLE_SECONDS
     busiest = sorted(database.queues, key=lambda snapshot: -unfinished(snapshot.counts))
@@ -344,7 +347,7 @@ def _sample_busiest(
 
 
 def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Failures]:
-    """Return how many jobs failed, for queues with at least a few such jobs."""
+    """Return failure statistics for queues with at least `FAILED` failed jobs."""
     failing = [snapshot for snapshot in snapshots if snapshot.counts.get("failed", 0) >= FAILED]
     failing.sort(key=lambda snapshot: -snapshot.counts["failed"])
     last = ask(
@@ -366,7 +369,7 @@ def _failures(link: Link, snapshots: Sequence[QueueSnapshot]) -> dict[Queue, Fai
             Counter(event.kind for event in next(latest, None) or ()),
         )
         failed, finished = kinds["failed"], kinds["failed"] + kinds["completed"]
-        if finished < FAILED:  # no or few events: judge by all jobs that were ever added
+        if finished < FAILED:  # too few events, so fall back to the all-time job counts
             failed = candidate.counts["failed"]
             finished = max(candidate.counter, failed + candidate.counts.get("completed", 0))
         error = error_line(text(reason)) if isinstance(reason, bytes) else ""
@@ -423,12 +426,12 @@ def _standstill(
 
 
 def _since(at_ms: int, now_ms: int) -> float:
-    """Return the seconds since a time; clocks may differ a little."""
+    """Return the seconds since `at_ms`, clamped to zero to allow for clock skew."""
     return max(0, now_ms - at_ms) / 1000
 
 
 def _jobs_among(sample: Sequence[bytes], names: Sequence[Queue]) -> dict[Queue, list[str]]:
-    """Return for each queue the ids of those keys that may be a job's hash."""
+    """Extract possible job IDs from the sampled keys, grouped by queue."""
     jobs: dict[str, list[str]] = {queue.base: [] for queue in names}
     for key in sample:
         base, _colon, part = key.decode(errors="replace").rpartition(":")
@@ -447,7 +450,7 @@ def _job_commands(queue: Queue, ends: int) -> tuple[Command, ...]:
         ("ZREVRANGE", key("failed"), 0, TOP - 1),
         ("ZRANGE", key("repeat"), 0, ENDS - 1),
         ("EXISTS", key("stalled-check")),
-        ("GET", key("id")),  # last, so that it is no older than any id
+        ("GET", key("id")),  # read last, so the counter covers every ID above
     )
 
 
@@ -456,8 +459,8 @@ def _not_counted(
 ) -> set[str]:
     """Return the numeric ids above the queue's id counter that the counter did not generate.
 
-    A client may choose such an id in Bull and BullMQ 1 to 4. A key that is in no list and has no
-    options is the application's own.
+    Bull and BullMQ 1 to 4 allow custom numeric IDs. A key that is not in any list and has no
+    options belongs to the application.
     """
     above = [job for job in {*listed, *others} if Numbers.of((job.encode(),)).given > counter]
     options = ask(link, [("HGET", queue.key(job), "opts") for job in above]) if above else ()
@@ -473,7 +476,7 @@ def _not_counted(
 def _sample_jobs(
     link: Link, snapshots: Mapping[Queue, QueueSample], jobs: Mapping[Queue, Sequence[str]]
 ) -> dict[Queue, QueueSample]:
-    """Sample the jobs of some queues. `jobs` has ids that are known already."""
+    """Sample jobs from several queues. `jobs` contains the IDs found so far."""
     samples, active_jobs, all_jobs = [], [], []
     ends = providers.sample_size(link.address, ENDS)
     replies = ask_each(link, (_job_commands(queue, ends) for queue in jobs))
@@ -535,5 +538,5 @@ def _ids(reply: Reply) -> tuple[str, ...]:
 
 
 def _repeated(ids: Sequence[str]) -> frozenset[str]:
-    """Return the ids that one reply contains more than once; between replies jobs move."""
+    """Return the duplicate IDs within a single reply, since jobs can move between replies."""
     return frozenset(job for job, times in Counter(ids).items() if times > 1)

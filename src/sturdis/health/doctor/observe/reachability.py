@@ -1,7 +1,7 @@
-"""Asks a pod on a node that does not report whether it still runs.
+"""Checks whether a pod on an unresponsive node is still running.
 
-Silence counts only on a path that is known to be open. A NetworkPolicy keeps the API server out, so
-the question is then put from a pod that the policy admits.
+A missing reply is only meaningful if the network path is known to be open. If a NetworkPolicy
+blocks the API server, the probe is sent from a pod that the policy allows.
 """
 
 import re
@@ -21,27 +21,27 @@ from sturdis.model.servers import REDIS_PORT
 from sturdis.model.spec import Spec
 
 ANSWER_SECONDS = 5.0
-"""Longest wait for the exporter of a pod whose node does not report."""
+"""Timeout for reaching the exporter of a pod on an unresponsive node."""
 
 ALIVE = (*ANSWERS, "AUTH failed", "NOPERM")
-"""Beginnings of replies that only a running server gives."""
+"""Reply prefixes that indicate a running server."""
 
 EXEC_SECONDS = 30.0
 """Timeout for sending PING from another pod of the deployment."""
 
 
 KUBELET_SECONDS = streams.HANDSHAKE_SECONDS
-"""Longest wait for a kubelet: exec and port-forward would give up after the same time."""
+"""Timeout for kubelet requests, matching the exec and port-forward timeout."""
 
 NO_CONNECTION = re.compile(r"dial|timeout|timed out")
 """Parts of the API server's message when it cannot connect to a kubelet."""
 
 
 def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
-    """Return why the kubelet of a pod's node does not answer; empty: it does, or was not asked.
+    """Return why the pod's kubelet is unreachable, or "" if no failure was detected.
 
-    A crashed node counts as ready for another 40 to 50 s. Every request for its pods hangs
-    meanwhile, as if the API server did.
+    A crashed node stays Ready for another 40 to 50s. During that time, requests for its pods hang,
+    which looks like an API server problem.
 
     Raises:
         ClusterError: The API server itself does not answer.
@@ -59,7 +59,7 @@ def kubelet_error(cluster: Cluster, pod: Ref, container: str) -> str:
 
 
 def answers(cluster: Cluster, spec: Spec, pod: Manifest, *, may_start_pod: bool) -> bool | Unseen:
-    """Return whether a pod answers, or why it could not be asked."""
+    """Return whether a pod responds, or the reason it could not be probed."""
     direct = _ask_exporter(cluster, spec, pod)
     if direct is True:
         return True
@@ -140,7 +140,7 @@ def _ping(
             peer = cluster.get(ref)
             if peer and is_ready(peer) and peer["spec"]["nodeName"] != pod["spec"]["nodeName"]:
                 return _ping_from(cluster, ref, address)
-        except ClusterError:  # another pod may do
+        except ClusterError:  # try the next pod
             continue
     images = {container["name"]: container["image"] for container in pod["spec"]["containers"]}
     if not may_start_pod or objects.CONTAINER not in images:

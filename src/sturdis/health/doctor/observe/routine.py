@@ -1,4 +1,4 @@
-"""State that lets `watch` run `doctor` in rounds, at a bounded cost, and reuse its samples."""
+"""State that lets `watch` run `doctor` periodically at bounded cost and reuse samples."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -20,14 +20,14 @@ class Glance(Struct, frozen=True):
     """A master's INFO, connections and queue snapshots, read before any job is sampled."""
 
     at: float
-    """When `info` was read, by our clock."""
+    """The local time at which `info` was read."""
     info: Mapping[str, str]
     clients: Sequence[Client] | Unseen
     queues: Sequence[QueueSnapshot]
 
 
 class Focus(Struct, frozen=True):
-    """The queues of a master to examine in detail in this round."""
+    """The queues on a master to examine in detail during this check."""
 
     queues: Collection[Queue] = ()
     is_timed: bool = False
@@ -35,10 +35,10 @@ class Focus(Struct, frozen=True):
 
 
 class Guide(Protocol):
-    """Chooses the queues to examine from the job events that it follows; `watch` implements it."""
+    """Selects the queues to examine based on job events. Implemented by `watch`."""
 
     def focus(self, link: Link, glance: Glance) -> Focus:
-        """Choose the queues to examine. The choice is ignored in a round that examines all."""
+        """Select the queues to examine. The selection is ignored during a full scan."""
 
     def catch_up(self, link: Link) -> None:
         """Process the events that arrived on a master while it was sampled."""
@@ -62,14 +62,14 @@ class Routine:
     ) -> None:
         self.repeats, self.guide = repeats, guide
         self.checks_all_keys = False
-        """Whether the next round checks as many keys as there is time for, not a sample."""
+        """Whether the next run checks all keys, time permitting, instead of a sample."""
         self.known = KnownQueues(1000 * OVERDUE_SECONDS) if repeats else None
         self.samples: list[ServerActivity] = []
         self._error_texts = error_texts
 
     @contextmanager
     def round(self, *, is_survey: bool = True) -> Iterator[list[ServerActivity]]:
-        """Enclose one call of `doctor` with this routine; yield a list that collects its samples.
+        """Wrap a single `doctor` call and yield the list that collects its samples.
 
         Args:
             is_survey: Whether to sample the keys and to examine every queue.

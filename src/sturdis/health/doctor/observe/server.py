@@ -86,7 +86,7 @@ def watch_server(
 def _sample_queues(
     link: Link, search: QueueSearch, glance: Glance, pause: "_Pause", routine: Routine
 ) -> tuple[Sequence[QueueSamples] | Unseen, Sequence[MemoryShare] | Unseen, KeyCheck | Unseen]:
-    """Examine all queues, or in a round of `watch` only those that it selects."""
+    """Examine all queues, or only the queues selected by `watch`."""
     guide, repeats = routine.guide, routine.repeats
     focus = guide.focus(link, glance) if guide else None
     names = focus.queues if focus and search.is_glance else None
@@ -158,7 +158,7 @@ def _sample(link: Link, pause: "_Pause", routine: Routine) -> ServerActivity | U
 
 
 class _Pause:
-    """The time between two samples of the queues, in which the disk and the load are measured."""
+    """Measures disk activity and server load while waiting between two queue samples."""
 
     def __init__(self, link: Link, seconds: float, turns: Callable[[], int | None]) -> None:
         self._link, self._seconds, self._turns = link, seconds, turns
@@ -177,7 +177,7 @@ class _Pause:
 
     @property
     def departed_clients(self) -> list[Client]:
-        """The named connections that were seen to close."""
+        """The named connections that closed during tracking."""
         departures = self._departure_log.departures() if self._departure_log else ()
         return [departure.client for departure in departures]
 
@@ -207,7 +207,8 @@ class _Pause:
             return
         began, before = time.monotonic(), counters(link)
         for _ in self._ticks():
-            if not providers.bills_commands(link.address):  # those services show no disk
+            # Metered services expose no disk statistics.
+            if not providers.bills_commands(link.address):
                 self.disk_samples.append(_sample_disk(link, self._turns))
         after, seconds = counters(link), time.monotonic() - began
         if not (isinstance(before, Unseen) or isinstance(after, Unseen)):
@@ -231,7 +232,6 @@ def counters(link: Link) -> Mapping[str, str] | Unseen:
 
 
 ACL_ENTRIES = 32
-"""Newest entries of ACL LOG that are read."""
 
 
 def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
@@ -239,7 +239,7 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
         return ()  # within a script, a denial counts as ERR
     log, users = link.call_all([("ACL", "LOG", ACL_ENTRIES), ("ACL", "USERS")])
     entries = log if isinstance(log, tuple) else ()
-    # What Sturdis was refused, in this run or another, says nothing about the application.
+    # Ignore denials of Sturdis's own commands, which are unrelated to the application.
     own_name = f" name={infos.CLIENT_NAME} "
     of_others = (entry for entry in entries if own_name not in " ".join(infos.texts(entry)))
     return tuple(
@@ -248,13 +248,13 @@ def _denials(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...]:
 
 
 LOADER = "id=18446744073709551615 "
-"""How ACL LOG's `client-info` starts for the internal client that replays the AOF."""
+"""The `client-info` prefix in ACL LOG for the internal client that replays the AOF."""
 
 
 def _skipped_at_start(link: Link, info: Mapping[str, str]) -> tuple[Denial, ...] | Unseen:
     if not infos.number(info, "unexpected_error_replies"):
         return ()
-    log = link.call("ACL", "LOG", 1 << 16)  # all: these are the oldest entries
+    log = link.call("ACL", "LOG", 1 << 16)  # read everything, since these entries are the oldest
     if not isinstance(log, tuple):
         return Unseen(f"ACL LOG is refused: {text(log)}")
     entries = (entry for entry in log if isinstance(entry, tuple))
@@ -267,7 +267,8 @@ WRITES = (
     "ZADD 1 v", "ZREM v", "ZPOPMIN", "XADD * f v", "XTRIM MAXLEN 1", "SADD v", "SREM v", "SET v",
     "INCR", "DEL", "RENAME KEY",
 )  # fmt: skip
-"""Writes of BullMQ's scripts, without their first key. They are only given to ACL DRYRUN."""
+"""Write commands used by BullMQ's scripts, with the first key omitted. Only passed to ACL DRYRUN.
+"""
 
 MOST_QUEUES = 100
 """Maximum number of queues whose keys are tested with ACL DRYRUN."""
@@ -276,7 +277,7 @@ MOST_QUEUES = 100
 def _denied_to_default(
     link: Link, info: Mapping[str, str], queues: Sequence[QueueSamples] | Unseen
 ) -> tuple[str, ...]:
-    """Return the writes to the queues that `default` may not run, if another user is logged in."""
+    """Return the queue writes denied to the `default` user, when logged in as another user."""
     if isinstance(queues, Unseen) or not queues or link.address.username in (None, "default"):
         return ()
     if not transactions.is_checking(info):
@@ -286,7 +287,7 @@ def _denied_to_default(
     for name, *words in map(str.split, WRITES):
         tried.append((name, keys[0], *(keys[0] if word == "KEY" else word for word in words)))
     dry_runs = [("ACL", "DRYRUN", "default", *command) for command in tried]
-    if isinstance(link.call(*dry_runs[0]), ErrorReply):  # we may not ask, or it is Redis 6
+    if isinstance(link.call(*dry_runs[0]), ErrorReply):  # no permission, or Redis 6
         return ()
     answers = zip(tried, link.call_all(dry_runs), strict=True)
     denied = (
@@ -312,7 +313,7 @@ def _denial(entry: Sequence[Reply], users: Sequence[str]) -> Denial:
 
 
 def _pauses(until: float) -> Iterator[None]:
-    """Yield every `DISK_SECONDS` until that time of the monotonic clock, and at least once."""
+    """Yield every `DISK_SECONDS` until the monotonic deadline, and at least once."""
     pause = threading.Event()
     while True:
         pause.wait(min(DISK_SECONDS, max(0.0, until - time.monotonic())))
@@ -345,7 +346,7 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
     for fields in connections:
         if fields.get("name") == infos.CLIENT_NAME:
             del fields["name"]
-            if fields.get("cmd") in BULLMQ_COMMANDS:  # it is no producer or worker
+            if fields.get("cmd") in BULLMQ_COMMANDS:  # not a producer or worker
                 del fields["cmd"]
     return tuple(
         Client(
@@ -362,7 +363,8 @@ def _clients(reply: Reply, own_db: int) -> tuple[Client, ...] | Unseen:
             db=None if fields.get("db") in {None, str(own_db)} else infos.number(fields, "db"),
         )
         for fields in connections
-        if fields.get("name") or not fields.get("cmd", "").lower().startswith("client")  # our own
+        # Skip our own.
+        if fields.get("name") or not fields.get("cmd", "").lower().startswith("client")
     )
 
 
@@ -376,7 +378,7 @@ def _latencies(reply: Reply, now: int) -> dict[str, Latency]:
 
 
 def look(found: ResolvedTarget, *, has_spec: bool) -> RunningServer:
-    """Log in to a server that was located, and `observe` it."""
+    """Connect to a resolved target and collect its facts."""
     return observe(enter(found), has_spec=has_spec)
 
 
@@ -407,7 +409,7 @@ def observe(server: Reached, *, has_spec: bool, routine: Routine | None = None) 
     ).observe()
     activity = _watch(address, facts, folder, routine)
     log = "" if folder is None else data_folder.end(folder)
-    # Rounds skip the files: reading them takes longer the more data there is.
+    # Periodic checks skip the files, because the read time grows with the dataset.
     files = observe_files.NOT_HERE if routine.repeats else _files(address, facts, folder)
     return RunningServer(server.name, facts, activity, files, log)
 

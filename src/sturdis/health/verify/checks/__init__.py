@@ -69,11 +69,11 @@ OF_SENTINELS = frozenset(row.id for row in sentinel.SENTINEL)
 OF_QUEUES = frozenset(
     {"bullmq.retention", "bullmq.events", "bullmq.formats", "bullmq.release", "slots.names"}
 )
-"""The checks that judge each queue by itself."""
+"""Checks that evaluate each queue separately."""
 
 
 def settings_to_read(rows: Sequence[Check] = CHECKS) -> tuple[str, ...]:
-    """Return the settings that the checks declare, and those that their advice depends on."""
+    """Return the names of the settings needed by the checks and their advice."""
     declared = (name for row in rows for name in row.settings)
     return tuple(sorted({*declared, *UNIVERSAL}))
 
@@ -86,7 +86,7 @@ def check(spec: Spec, facts: ServerFacts) -> ServerReport:
 
 
 def check_and_log(spec: Spec, facts: ServerFacts) -> ServerReport:
-    """Do as `check`, and write the verdicts to the debug log. Call it once for each server."""
+    """Run the checks and log the verdicts at debug level. Call once per server."""
     report = check(spec, facts)
     if isinstance(facts.config, Mapping):
         logger.debug("settings: %s", {name: facts.config.get(name) for name in LOGGED_SETTINGS})

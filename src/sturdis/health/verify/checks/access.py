@@ -97,7 +97,7 @@ def _role(spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _replicas(spec: Spec, facts: ServerFacts) -> Judgement:
-    field = "min_slaves_good_slaves"  # INFO has it only where writes depend on replicas
+    field = "min_slaves_good_slaves"  # only present if min-replicas-to-write is in effect
     fields = known(facts.info, show_info(facts, "replication"))
     if field not in fields:
         info(facts, "role")  # a proxy may leave out the whole section
@@ -176,7 +176,7 @@ def _access(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
-    """Judge a Dragonfly without a password. Its bind address is visible only on its host."""
+    """Check a passwordless Dragonfly server, whose bind address is only visible locally."""
     listening = facts.machine.listening if isinstance(facts.machine, Machine) else ()
     shown = ", ".join(listening)
     if listening and all(address in LOOPBACK for address in listening):
@@ -195,12 +195,12 @@ def _access_to_dragonfly(facts: ServerFacts) -> Judgement:
 
 
 def _is_before_7(facts: ServerFacts) -> bool:
-    """Return whether the release is one in which any `bind` turns protected mode off."""
+    """Return whether this is Redis 5 or 6, where setting `bind` disables protected mode."""
     return info(facts, "redis_version").startswith(("5.", "6."))
 
 
 def _local_only(facts: ServerFacts, reason: str) -> Judgement:
-    """Judge a server that accepts only local clients. Reaching it remotely suggests a proxy."""
+    """Check a server that only accepts local clients. Remote access suggests a proxy."""
     host = urlsplit(facts.address).hostname
     if facts.cluster is None and facts.address.startswith(NETWORK) and host not in LOOPBACK:
         return unknown(

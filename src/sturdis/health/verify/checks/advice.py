@@ -16,7 +16,7 @@ def step(purpose: str, *commands: str) -> str:
 
 
 def steps(*parts: str) -> str:
-    """Join the steps that are not empty. Each but the first gets a capital letter."""
+    """Join the non-empty steps, capitalizing all but the first."""
     present = [part for part in parts if part]
     return "\n".join((*present[:1], *map(capitalized, present[1:])))
 

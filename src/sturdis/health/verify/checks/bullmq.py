@@ -44,7 +44,7 @@ See docs/decisions/checks.md#thresholds.
 """
 
 QUEUES_SHOWN = 5
-"""Maximum number of queues that a message names; the rest are counted."""
+"""Maximum number of queues to list in a message. The rest are shown as a count."""
 
 STRAY_SHARE = 10
 """Percentage of maxmemory that keys with no queue and no TTL may use before a warning.
@@ -198,9 +198,9 @@ def _releases(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _no_defect(facts: ServerFacts, queues: Sequence[QueueSnapshot]) -> Judgement:
-    """Judge queues with no known BullMQ defect. A pass needs every queue's BullMQ version."""
+    """Return the result when no known bug applies. Passing requires every queue's version."""
     if any(releases.defects(queue.release) for queue in queues):
-        number(facts, "connected_slaves")  # raises if it is not known whether Sentinels matter
+        number(facts, "connected_slaves")  # raises if Sentinel use cannot be determined
     judgement = _no_queue_affected(
         facts, queues, "was last opened by a BullMQ version with such a bug"
     )

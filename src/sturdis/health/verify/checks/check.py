@@ -27,19 +27,19 @@ NO_QUEUE = "no BullMQ queue was found on this server"
 
 
 class Judgement(Struct, frozen=True):
-    """The result of a check: verdict, evidence, and what to type next."""
+    """The result of a check: a verdict, the evidence and the suggested next steps."""
 
     verdict: Verdict
     seen: str
     do: str = ""
     problem: str = ""
-    """A more specific headline than `Check.problem`; empty keeps that one."""
+    """Overrides the `Check.problem` headline if not empty."""
     why: str = ""
-    """A more specific explanation than `Check.why`; empty keeps that one."""
+    """Overrides the `Check.why` explanation if not empty."""
 
 
 class Check(Struct, frozen=True):
-    """A requirement on the server (`promise`), and the function that judges whether it holds."""
+    """A server requirement and the function that evaluates it."""
 
     id: str
     promise: str
@@ -64,7 +64,7 @@ class UndecidedError(Exception):
 
 
 def passed(seen: str) -> Judgement:
-    """Return a pass."""
+    """Return a passing result."""
     return Judgement(Verdict.PASS, seen)
 
 
@@ -146,7 +146,7 @@ def info(facts: ServerFacts, field: str) -> str:
             raise UndecidedError(not_applicable(f"Dragonfly does not report {field}", do))
         provider = facts.provider
         if provider is not None and not provider.is_container:
-            # Running INFO again would show the user no more than it has shown us.
+            # Suggesting INFO would not help, since the user would get the same output.
             undecided = not_applicable if field in provider.info_omits else unknown
             look_elsewhere = f"check the console and metrics of {provider.name}"
             raise UndecidedError(
@@ -157,7 +157,7 @@ def info(facts: ServerFacts, field: str) -> str:
 
 
 def number(facts: ServerFacts, field: str) -> int:
-    """Return one field of INFO that is a whole number.
+    """Return an INFO field as an integer.
 
     Raises:
         UndecidedError: INFO was refused, or the field is missing or is not a number.
@@ -171,7 +171,7 @@ def number(facts: ServerFacts, field: str) -> int:
 
 
 def is_dragonfly(facts: ServerFacts) -> bool:
-    """Return whether the server is a Dragonfly."""
+    """Return whether the server is Dragonfly."""
     return not isinstance(facts.info, Unseen) and servers.is_dragonfly(facts.info)
 
 

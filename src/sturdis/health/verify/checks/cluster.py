@@ -50,7 +50,7 @@ from sturdis.model.spec import Spec
 from sturdis.text import units
 
 SHOWN_DIFFERENCES = 3
-"""Maximum number of differences that a message names; the rest are counted."""
+"""Maximum number of differences to list in a message. The rest are shown as a count."""
 
 
 def _describe(cluster: ClusterFacts, subject: str, *words: str) -> str:
@@ -229,7 +229,7 @@ def by_git(do: str, spec: Spec, facts: ServerFacts) -> str:
     if not isinstance(live, dict) or not owners.git_keeper(live, ()):
         return do
     commands = facts.cluster.commands
-    # The rendered tree covers all environments, so the command names none.
+    # The rendered tree covers all environments, so omit the environment option.
     render = replace(commands, environment=None).sturdis("render", "-o", "DIR")
     apply = re.escape(commands.sturdis("apply")) + "(?! --prepare)(.*)"
     return re.sub(apply, lambda match: f"{render}{match[1]}\nThen commit the rendered files", do)
@@ -275,11 +275,11 @@ POD_CHECKS = (
         fail=Severity.MINOR,
     ),
 )
-"""Checks on the pod and the objects that it is made from."""
+"""Checks on the pod and the objects that define it."""
 
 
 ANSWERS = ("PONG", "NOAUTH", "LOADING", "MISCONF", "BUSY")
-"""Reply prefixes that prove that the server was reached. Other checks judge the reply."""
+"""Reply prefixes that show the server was reached. Other checks evaluate the reply itself."""
 
 
 def _claim(spec: Spec, facts: ServerFacts) -> Judgement:
@@ -341,7 +341,7 @@ def _claim_size(spec: Spec, claim: Manifest, cluster: ClusterFacts) -> Judgement
 
 
 def _bytes(quantity: str) -> int:
-    """Return a Kubernetes quantity in bytes, and 0 if it is in no unit that Sturdis knows."""
+    """Convert a Kubernetes quantity to bytes, or return 0 if it cannot be parsed."""
     try:
         return units.parse_bytes(quantity)
     except ValueError:
@@ -383,7 +383,7 @@ def _service(spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _to_route(spec: Spec, cluster: ClusterFacts) -> str:
-    """Return the advice for a Service that misses its pod."""
+    """Return advice for a Service that does not route to its pod."""
     if metadata.selector(spec).items() <= cluster.pod["metadata"].get("labels", {}).items():
         return redeploy(cluster)
     prepare = cluster.commands.sturdis("apply", "--prepare")
@@ -393,7 +393,7 @@ def _to_route(spec: Spec, cluster: ClusterFacts) -> str:
 
 
 def _misrouting(service: Manifest, pod: Manifest, wanted: int) -> str:
-    """Return why the Service does not route port `wanted` to the pod; empty if it does.
+    """Return why the Service does not route the port to the pod, or "" if it does.
 
     The text is meant to be appended to the Service's name.
     """

@@ -16,7 +16,7 @@ def implies_loss(check: str, facts: ServerFacts) -> bool:
     if check == "persistence.restart":  # it also fails if the restart is refused
         return isinstance(facts.restarted, Restarted)
     if check == "memory.policy":
-        # Nothing is evicted without a limit, and volatile-* policies take locks but spare jobs.
+        # Nothing is evicted without a limit, and volatile-* policies evict locks but not jobs.
         info = facts.seen_info
         is_limited = replies.number(info, "maxmemory") > 0
         return is_limited and info.get("maxmemory_policy", "").startswith("allkeys-")

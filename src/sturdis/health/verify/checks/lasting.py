@@ -90,7 +90,7 @@ def _deleted_directory() -> Judgement:
 
 
 def _require_folder(facts: ServerFacts) -> None:
-    """Raise `UndecidedError` unless the server has named its data folder."""
+    """Raise `UndecidedError` unless the server reports its data directory."""
     show = show_setting(facts, "dir")
     reason = hidden_settings(facts)
     if reason and not (isinstance(facts.config, Mapping) and "dir" in facts.config):
@@ -99,7 +99,7 @@ def _require_folder(facts: ServerFacts) -> None:
 
 
 def _started_otherwise(spec: Spec, facts: ServerFacts) -> Judgement | None:
-    """Return an unknown result for a pod that may not start as its spec says, else None."""
+    """Return an unknown result if the pod's startup may not match the config, else None."""
     if facts.guarded or facts.cluster is None:
         return None
     do = "redeploy from sturdis.yaml (see cluster.drift for the differences)"
@@ -316,7 +316,7 @@ def _advice_to_snapshot(facts: ServerFacts) -> str:
 
 
 def _judge_by_startup(spec: Spec, facts: ServerFacts) -> Judgement | None:
-    """Judge a server whose startup settings are known to be in effect, or are not visible.
+    """Return a result if the startup settings are known to be in effect or are hidden.
 
     Return None if settings may have been changed at run time.
     """
@@ -352,7 +352,7 @@ def _is_rendered(facts: ServerFacts) -> bool:
 
 
 def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
-    """Return the job-protecting settings that are not known to be in the configuration file."""
+    """Return the durability settings that may be missing from the configuration file."""
     saved = facts.machine.saved if isinstance(facts.machine, Machine) else NotVisible("")
     if isinstance(saved, NotVisible) or info(facts, "config_file") in CHARTS:
         return _protective_settings(facts)
@@ -364,7 +364,7 @@ def _unsaved(facts: ServerFacts) -> Mapping[str, str]:
 
 
 def _protective_settings(facts: ServerFacts) -> Mapping[str, str]:
-    """Return the current settings whose loss at a restart could cost jobs."""
+    """Return the current settings that must survive a restart to avoid losing jobs."""
     config = known(facts.config, show_setting(facts, "*"))
     values = {
         name: config.get(name) for name in ("appendonly", "dir", "maxmemory", "maxmemory-policy")

@@ -1,4 +1,4 @@
-"""The check that Longhorn moves the pod when `pod.lostNodeSeconds` has it evicted."""
+"""Checks that Longhorn moves the pod after it is evicted under `pod.lostNodeSeconds`."""
 
 import json
 
@@ -77,7 +77,7 @@ def _eviction_seconds(pod: Manifest) -> int | None:
 
 
 def _client_notice(spec: Spec, cluster: ClusterFacts) -> str:
-    """Return what clients need to notice a lost node; empty if the proxies do that."""
+    """Return advice on how clients can detect a failed node, or "" if proxies handle it."""
     service = cluster.live.get(Ref(SERVICE, spec.name, spec.namespace))
     if metadata.has_proxy(spec) and isinstance(service, dict) and selects(service, cluster.pod):
         return "clients need socketTimeout until the Service routes to the proxy"

@@ -47,11 +47,11 @@ OF_THE_FILE = frozenset(
 OLDEST_FOR_BULLMQ = (6, 2, 0)
 
 STORED, STORAGE_LIMIT = "total_data_size", "max_data_size"
-"""Fields of Upstash's INFO. Its used_memory is only that of a cache in front of the data."""
+"""Upstash INFO fields. Upstash's used_memory only measures a cache in front of the stored data."""
 
 
 def judge(row: Check, spec: Spec, facts: ServerFacts) -> Judgement:
-    """Return the result of a check, in the terms of the server's provider if it has one.
+    """Run a check, applying provider-specific overrides for managed services.
 
     Raises:
         UndecidedError: A fact is missing.
@@ -105,7 +105,7 @@ def _durability(provider: Provider, facts: ServerFacts) -> Judgement:
 
 
 def _release(provider: Provider, facts: ServerFacts) -> Judgement:
-    """Judge a managed server's version. Providers number and patch their builds themselves.
+    """Check a managed server's version. Providers version and patch their own builds.
 
     For example, Redis 7.1.0 exists only on ElastiCache.
     """
@@ -162,7 +162,7 @@ _PROVIDER_JUDGES: Mapping[str, Callable[[Provider, ServerFacts], Judgement | Non
 
 
 def offered(do: str, facts: ServerFacts) -> str:
-    """Return advice without the steps that send a command which the provider refuses."""
+    """Remove advice steps that use commands the provider does not allow."""
     provider = facts.provider
     if provider is None:
         return do
@@ -185,7 +185,7 @@ def offered(do: str, facts: ServerFacts) -> str:
 
 
 def _without(lines: Sequence[str], command: str) -> list[str]:
-    """Drop the lines that run a command, and each introduction that has no command left."""
+    """Remove the lines that run a command, and any heading left without commands."""
     kept: list[str] = []
     for line, following in pairwise((*lines, "")):
         if command not in line:
@@ -198,7 +198,7 @@ def _without(lines: Sequence[str], command: str) -> list[str]:
 
 
 def has_quota(facts: ServerFacts) -> bool:
-    """Return whether the server says how much its plan may store."""
+    """Return whether the server reports a storage quota."""
     return replies.number(facts.seen_info, STORAGE_LIMIT) > 0
 
 

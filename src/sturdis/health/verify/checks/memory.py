@@ -40,7 +40,7 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import capitalized, human_bytes
 
 LARGEST_SHARE = 75
-"""Percentage of the container's or host's memory above which a rewrite may run out of it.
+"""Above this percentage of container or host memory, a rewrite may run out of memory.
 
 See docs/decisions/checks.md#thresholds.
 """
@@ -58,7 +58,7 @@ RESIDENT_RATIO = "rss_oom_deny_ratio"
 """Dragonfly's setting: the multiple of maxmemory that may be resident before it refuses writes."""
 
 ALWAYS_OVERCOMMIT, NEVER_OVERCOMMIT = "1", "2"
-"""Values of vm.overcommit_memory; 0 lets the kernel guess."""
+"""Values of vm.overcommit_memory. The default, 0, uses a heuristic."""
 
 
 LEAVE_CACHE = (
@@ -79,7 +79,10 @@ def _policy(spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def stop_evictions(spec: Spec, facts: ServerFacts) -> str:
-    """Return how to end evictions; a full server needs room first, or it would refuse writes."""
+    """Return advice on disabling eviction.
+
+    A full server needs free memory first, or it would start rejecting writes.
+    """
     info = facts.seen_info
     limit = replies.number(info, "maxmemory")
     used = replies.counted_memory(info)
@@ -185,7 +188,7 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
         f"the {human_bytes(limit)} available ({limited_by})"
     )
     if share <= LARGEST_SHARE:
-        # INFO shows the host's memory, not the container's limit: enough to fail, not to pass.
+        # INFO shows host memory, not the container limit, so passing needs the machine facts.
         known(
             facts.machine,
             (
@@ -208,7 +211,7 @@ def _room(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def raise_limit(spec: Spec, facts: ServerFacts) -> str:
-    """Return advice to raise maxmemory as far as leaves room for a rewrite."""
+    """Return advice to raise maxmemory while leaving headroom for a rewrite."""
     higher = _highest_limit(spec, facts)
     if higher <= number(facts, "maxmemory") or percent(bytes_in_use(facts), higher) > USED_FAIL:
         grow = f"give the server more memory, and raise {_limit_name(facts)}"
@@ -219,8 +222,8 @@ def raise_limit(spec: Spec, facts: ServerFacts) -> str:
 def _highest_limit(spec: Spec, facts: ServerFacts) -> int:
     """Return the highest maxmemory that leaves room for a rewrite; 0 if unknown.
 
-    Without a spec it is at most twice the present one: other programs may need the machine's
-    memory.
+    Without a config file, the result is capped at twice the current limit, because other programs
+    may need the memory.
     """
     available = usable_memory(facts)
     if facts.has_spec:

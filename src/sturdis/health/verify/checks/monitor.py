@@ -1,4 +1,4 @@
-"""Follows the route from a Prometheus of the operator through the ServiceMonitor to the pod."""
+"""Checks that an operator-managed Prometheus can find the pod via the ServiceMonitor."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -25,7 +25,7 @@ NAME_LABEL = "kubernetes.io/metadata.name"
 """The label in which the API server repeats the name of every namespace."""
 
 SHOWN = 3
-"""Maximum number of Prometheus objects that a message names; the rest are counted."""
+"""Maximum number of Prometheus objects to list in a message. The rest are shown as a count."""
 
 
 def matches(selector: Manifest, labels: Mapping[str, str]) -> bool:
@@ -57,7 +57,7 @@ def describe_selector(selector: Manifest) -> str:
 
 
 def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) -> Judgement:
-    """Judge whether any Prometheus selects a monitor in `namespace`.
+    """Check whether any Prometheus selects a ServiceMonitor in `namespace`.
 
     Raises:
         UndecidedError: The Prometheus objects could not be listed.
@@ -86,7 +86,7 @@ def judge_selection(monitor: Manifest, namespace: str, cluster: ClusterFacts) ->
 def _judge_prometheus(
     prometheus: Manifest, monitor: Manifest, namespace: str, cluster: ClusterFacts
 ) -> Judgement:
-    """Judge whether one Prometheus selects the monitor.
+    """Check whether a Prometheus instance selects the ServiceMonitor.
 
     In the operator's rules an empty selector matches everything, but a missing one does not.
     """
@@ -135,7 +135,7 @@ def _keys(selector: Manifest) -> set[str]:
 
 
 def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
-    """Judge whether the ServiceMonitor leads a Prometheus to the pod's metrics."""
+    """Check that Prometheus can discover the pod's metrics through the ServiceMonitor."""
     cluster = in_cluster(facts)
     apply = cluster.commands.sturdis("apply")
     enable = step(
@@ -155,7 +155,7 @@ def judge_monitor(spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _follow_monitor(spec: Spec, monitor: Manifest, ref: Ref, cluster: ClusterFacts) -> Judgement:
-    """Judge each step from a Prometheus through the monitor and a Service to the pod."""
+    """Check each hop from Prometheus through the ServiceMonitor and Service to the pod."""
     show = step("list the Services", cluster.commands.kubectl("get", "services"))
     services, apply = known(cluster.services, show), redeploy(cluster)
     namespace_selector = monitor["spec"].get("namespaceSelector", {})
@@ -202,7 +202,7 @@ def _monitored_ports(
 
 
 def pod_port(pod: Manifest, port: int | str) -> int | None:
-    """Return the number of the pod's port that a Service names by number or by name."""
+    """Resolve a Service's target port, given as a name or number, to a pod port number."""
     if isinstance(port, int):
         return port
     for container in pod["spec"]["containers"]:

@@ -1,4 +1,4 @@
-"""Checks on persistence: what a crash can cost, and whether the disk keeps up."""
+"""Persistence checks: how much data a crash can lose, and whether the disk keeps up."""
 
 from collections.abc import Mapping
 
@@ -36,10 +36,10 @@ FSYNC_STRENGTH = ("no", "everysec", "always")
 """Values of appendfsync, from the weakest guarantee to the strongest."""
 
 REWRITES_OF_SPACE = 2
-"""Wanted free space as a multiple of a rewrite's size, to allow for writes during it."""
+"""Recommended free space as a multiple of the rewrite size, to allow for concurrent writes."""
 
 EVERY_MINUTE = "* * * * *"
-"""The most frequent schedule that Dragonfly takes."""
+"""The most frequent snapshot schedule that Dragonfly supports."""
 
 
 def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -69,7 +69,7 @@ def _appendonly(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _only_snapshots(facts: ServerFacts) -> Judgement:
-    """Fail a Dragonfly, which has no AOF, and say how much a kill would lose."""
+    """Report that Dragonfly has no AOF, and how much data a crash would lose."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     schedule, fixes = config.get("snapshot_cron"), []
     evidence = f"The snapshot_cron setting is {schedule or 'not visible'}"
@@ -111,7 +111,10 @@ def _appendfsync(spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _last_snapshot(facts: ServerFacts) -> Judgement:
-    """Judge a Dragonfly, whose rdb_last_bgsave_status ignores SAVE and scheduled snapshots."""
+    """Check Dragonfly's last snapshot.
+
+    Its rdb_last_bgsave_status cannot be used, because it ignores SAVE and scheduled snapshots.
+    """
     error = info(facts, "last_error")
     # A success does not clear last_error, so compare the times. Until the first success,
     # last_success_save is the server's start time.

@@ -1,4 +1,4 @@
-"""Checks on the sentinels that watch over a server, and on the replicas that could replace it."""
+"""Checks on the sentinels that monitor a server and the replicas available for failover."""
 
 from dataclasses import replace
 

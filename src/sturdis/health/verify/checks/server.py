@@ -1,4 +1,4 @@
-"""Checks on the server: its release and known defects, its settings, and room for clients."""
+"""Checks on the server's version, known bugs, settings and connection capacity."""
 
 import re
 from collections.abc import Sequence
@@ -57,7 +57,7 @@ FILE_NAMES = ("dbfilename", "appenddirname", "appendfilename")
 IN_A_CLUSTER = (
     "give each master a replica, which keeps the writes that the append-only file would lose"
 )
-"""The advice for a data-loss defect on a Redis Cluster, where `up`'s guard is not available."""
+"""Advice for a data-loss bug on a Redis Cluster, where the startup AOF check is not available."""
 
 
 def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
@@ -82,7 +82,7 @@ def _version(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _leave_unknown_line(facts: ServerFacts, release: Release) -> str:
-    """Return advice for an unknown release: never a downgrade, which may not load the data."""
+    """Suggest upgrading an unknown version. A downgrade might fail to load the data."""
     upgrade = restarting(facts, _advice_to_upgrade(release))
     return steps(upgrade, "for a managed server, check the provider's release notes")
 
@@ -149,7 +149,7 @@ def _describe_newer_version(release: Release, facts: ServerFacts) -> str:
 
 
 def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -> str:
-    """Return the step that ends the vulnerabilities of a release, and its `harmful` defects."""
+    """Return advice on fixing a version's vulnerabilities and data-loss bugs."""
     is_vulnerable = bool(servers.vulnerabilities(release))
     if not harmful or facts.slots is not None:
         upgrades = [_advice_to_upgrade(release)] if is_vulnerable else []
@@ -158,14 +158,14 @@ def _cure(facts: ServerFacts, release: Release, harmful: list[servers.Defect]) -
     guard = f"{harmful[0].do} with {upgrade or release}"
     # The first version with the fix lacks later security fixes.
     fixed = servers.upgrade_for(servers.TORN_FIXED) or servers.TORN_FIXED
-    # Another product or deployment has another data folder, so even an AOF may be left behind.
+    # Switching product or deployment changes the data directory, so the AOF may be left behind.
     if servers.can_read(fixed, release):
         return may_empty(f"{_advice_to_run(fixed)}, or {guard}")
     return may_empty(f"{guard} ({fixed} has the fix, but cannot read this server's files)")
 
 
 def _defects_of_other_product(name: str) -> Judgement:
-    """Judge the defects of a Redis-compatible product, such as Dragonfly."""
+    """Check a Redis-compatible product, such as Dragonfly, for known bugs."""
     version = re.fullmatch(r"dragonfly df-v(\d+)\.(\d+)\.(\d+)", name)
     if version is None or tuple(map(int, version.groups())) > servers.SILENT_EVENTS:
         return not_applicable(
@@ -267,7 +267,7 @@ def _clients(_spec: Spec, facts: ServerFacts) -> Judgement:
     rejected = 0
     if _provider_omits(facts, "rejected_connections"):
         evidence += ". The provider does not report rejected connections"
-    elif not is_dragonfly(facts):  # which reports -1
+    elif not is_dragonfly(facts):  # Dragonfly reports -1
         rejected = number(facts, "rejected_connections")
         evidence += f". {counted(rejected, 'connection was', 'connections were')} rejected"
     do = steps(
@@ -324,4 +324,4 @@ SERVER = (
         warn=Severity.MINOR,
     ),
 )
-"""The checks on the server's release, settings and connections, in display order."""
+"""The version, settings and connection checks, in display order."""

@@ -1,4 +1,4 @@
-"""The errors with which a server refuses work: what each means, its cure, and what that costs."""
+"""Explains the errors a server rejects commands with, and the fixes and their risks."""
 
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -113,7 +113,7 @@ FAILED_SNAPSHOT = Refusal(
 
 
 def free_storage(commands: Commands) -> str:
-    """Return how to get below the quota of a plan's storage."""
+    """Return advice on getting back under the plan's storage quota."""
     clean = commands.sturdis("queues clean")
     return steps(
         step("delete old completed jobs. This saves them to a file first", clean),
@@ -122,7 +122,7 @@ def free_storage(commands: Commands) -> str:
 
 
 def judge_error(reply: str, facts: ServerFacts) -> Judgement:
-    """Return the failure of a check whose command got the error `reply`."""
+    """Return a failed result for a command that received the error `reply`."""
     word = reply.partition(" ")[0]
     if word == "BUSY":
         return _busy(reply, facts)
@@ -138,7 +138,10 @@ def judge_error(reply: str, facts: ServerFacts) -> Judgement:
 
 
 def _busy(reply: str, facts: ServerFacts) -> Judgement:
-    """Judge a BUSY reply. INFO and CONFIG are refused, so only a spec shows if the AOF is on."""
+    """Diagnose a BUSY reply.
+
+    INFO and CONFIG are rejected too, so only the config file shows whether the AOF is enabled.
+    """
     redis = facts.commands.redis
     why = (
         "The server runs no other commands in the meantime. Job locks expire, so active jobs may "
@@ -261,7 +264,7 @@ def _fix_snapshots(folder: str | None, facts: ServerFacts) -> str:
 
 
 def judge_pause(facts: ServerFacts) -> Judgement:
-    """Return the failure of a server whose writes are paused by CLIENT PAUSE or FAILOVER."""
+    """Return a failed result for writes paused by CLIENT PAUSE or FAILOVER."""
     redis = facts.commands.redis
     state = facts.seen_info.get("master_failover_state", "no-failover")
     evidence = "the server answers reads, but holds back write commands"
@@ -294,7 +297,7 @@ def judge_pause(facts: ServerFacts) -> Judgement:
 
 
 def judge_replica(spec: Spec, facts: ServerFacts, master: Address) -> Judgement:
-    """Return the failure of a server that replicates `master`.
+    """Return a failed result for a server that is a replica of `master`.
 
     Raises:
         UndecidedError: The state of its link is not known.
@@ -377,7 +380,7 @@ _SEND_COMMANDS = ("ping", "roundtrip", "bullmq.job")
 
 
 def link_to_causes(findings: Sequence[Finding]) -> tuple[Finding, ...]:
-    """Return the findings, with a `cause` and the advice "see CHECK" on those that have one."""
+    """Link each finding to the failed check that caused it, with "see CHECK" as its advice."""
     failing = {finding.check for finding in findings if finding.verdict is Verdict.FAIL}
     causes: dict[str, str] = {}
     for finding in findings:

@@ -1,4 +1,4 @@
-"""The server's settings: their values, and how to change one so that it stays changed."""
+"""Reads server settings and builds advice on changing them permanently."""
 
 from collections.abc import Callable, Mapping, Sequence
 
@@ -32,7 +32,8 @@ IN_INFO = {
 """The INFO field of each setting that INFO also reports."""
 
 UNIVERSAL = ("appendfsync", "appendonly", "maxmemory", "maxmemory-policy", "save")
-"""Settings of every Redis and Valkey: a server that does not show one of them hides it."""
+"""Settings that every Redis and Valkey server has. If any is missing, the server hides its
+settings."""
 
 SWITCHED = {"0": "no", "1": "yes"}
 """Maps INFO's `aof_enabled` to the value of `appendonly`."""
@@ -42,7 +43,7 @@ WHERE_MANAGED = (
 )
 
 SETS_SEVERAL = 7
-"""The first major release whose CONFIG SET takes several settings."""
+"""The first major version in which CONFIG SET accepts multiple settings."""
 
 MIB, GIB = 2**20, 2**30
 
@@ -51,7 +52,7 @@ FULL_PERCENT = 80
 
 
 class Chart(Struct, frozen=True):
-    """A Helm chart whose pods write the server's configuration file anew at each start."""
+    """A Helm chart whose pods regenerate the server's configuration file on every start."""
 
     name: str
     where: str
@@ -108,7 +109,7 @@ def _from_info(facts: ServerFacts, name: str) -> str | None:
 def expect(
     facts: ServerFacts, name: str, wanted: str, *, accept: Callable[[str], bool]
 ) -> Judgement:
-    """Judge one setting; a failure says how to change it to the wanted value.
+    """Check a setting's value. A failed result includes advice on changing it.
 
     Raises:
         UndecidedError: Its value is not known.
@@ -158,7 +159,7 @@ SAVE_FIRST = step(
 
 
 def _change_here(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    """Return how to change settings of this server alone."""
+    """Return advice on changing settings on this server only."""
     command = _set(facts, values)
     set_now = step(f"set {' and '.join(values)} on the running server", command)
     if has_our_file(facts):
@@ -200,7 +201,7 @@ def _is_folder_here(facts: ServerFacts) -> bool:
 
 
 def _turn_on_by_hand(facts: ServerFacts, command: str) -> str:
-    """Return the steps of `doctor --append-only`, for a server in a container or elsewhere."""
+    """Return the manual steps for `doctor --append-only` on a remote or container server."""
     config = facts.config if isinstance(facts.config, Mapping) else {}
     if config.get("dir") == "":
         return (
@@ -260,12 +261,12 @@ def _set(facts: ServerFacts, values: Mapping[str, str]) -> str:
 
 
 def has_our_file(facts: ServerFacts) -> bool:
-    """Return whether the server starts with the settings of its spec."""
+    """Return whether the server starts with the settings from sturdis.yaml."""
     return facts.guarded or facts.cluster is not None
 
 
 def where_managed(facts: ServerFacts) -> str:
-    """Return where the settings of a server that hides them are changed."""
+    """Describe where to change settings on a server that hides them."""
     return facts.provider.settings if facts.provider else WHERE_MANAGED
 
 
@@ -331,13 +332,13 @@ AFTER_A_RESTART = (
 
 
 def neighbours(facts: ServerFacts) -> Sequence[Neighbour]:
-    """Return the other servers that may use the same files, as far as they can be seen."""
+    """Return the other detected servers that may use the same files."""
     others = facts.machine.neighbours if isinstance(facts.machine, Machine) else ()
     return () if isinstance(others, NotVisible) else others
 
 
 def rivals(facts: ServerFacts) -> list[Neighbour]:
-    """Return the servers that write a file which this one writes now, or that may do so."""
+    """Return the servers that write, or may write, to the same files as this server."""
     is_aof_off = not isinstance(facts.info, Unseen) and facts.info.get("aof_enabled") == "0"
     sharing = (neighbour for neighbour in neighbours(facts) if neighbour.files != ())
     return [neighbour for neighbour in sharing if not (is_aof_off and neighbour.shares_only_aof)]
@@ -349,7 +350,7 @@ def shares_files(facts: ServerFacts) -> bool:
 
 
 def how_to_keep(facts: ServerFacts, values: Mapping[str, str]) -> str:
-    """Return how to make settings that were changed with CONFIG SET outlast a restart."""
+    """Return advice on making CONFIG SET changes survive a restart."""
     lines = _lines(values)
     info = facts.seen_info
     file = info.get("config_file", "")
@@ -416,8 +417,8 @@ def wrote_snapshot(info: Mapping[str, str]) -> bool:
 def is_file_complete(facts: ServerFacts) -> bool:
     """Return whether the append-only file is on, and holds all data.
 
-    After `appendonly yes` it does so once the first rewrite is done. If the setting is saved before
-    that, a server that is killed starts empty.
+    After `appendonly yes`, the file is only complete once the first rewrite finishes. If the
+    setting is persisted before then and the server is killed, it restarts empty.
     """
     info = facts.seen_info
     running = ("aof_rewrite_in_progress", "aof_rewrite_scheduled")
@@ -455,16 +456,17 @@ def bytes_in_use(facts: ServerFacts) -> int:
 
 
 def usable_memory(facts: ServerFacts) -> int:
-    """Return the memory that the server may use: its cgroup's or its machine's; 0 if unknown."""
+    """Return the server's cgroup or host memory limit in bytes, or 0 if unknown."""
     limit = facts.machine.memory_limit if isinstance(facts.machine, Machine) else 0
     return limit if isinstance(limit, int) else 0
 
 
 def limit_memory(facts: ServerFacts, wanted: int) -> str:
-    """Return how to set maxmemory to `wanted` (0: unknown), unless the data needs more.
+    """Return advice on setting maxmemory to `wanted` (0 if unknown), if the data fits.
 
-    Without a spec or a limit of the server's own, the reader chooses: the machine may be shared.
-    With another policy than noeviction, a limit alone would let the server evict keys.
+    Without a config file or a cgroup limit, the user is asked to choose a size, because the machine
+    may be shared. The advice also sets noeviction if needed, since a limit alone would let the
+    server evict keys.
 
     Raises:
         UndecidedError: The size of the data is not known.

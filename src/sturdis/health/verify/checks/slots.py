@@ -19,7 +19,7 @@ from sturdis.model.spec import Spec
 from sturdis.text.units import counted, joined, listed
 
 SHOWN = 5
-"""Maximum number of nodes or queues that a message names; the rest are counted."""
+"""Maximum number of nodes or queues to list in a message. The rest are shown as a count."""
 
 
 def _show_nodes(facts: ServerFacts) -> str:
@@ -52,7 +52,7 @@ def _served(_spec: Spec, facts: ServerFacts) -> Judgement:
 
 
 def _serve_slots(facts: ServerFacts, slot_map: slots.SlotMap) -> str:
-    """Return how to end CLUSTERDOWN; a slot's owner is never replaced while it may come back."""
+    """Return advice on fixing CLUSTERDOWN without replacing a master that may recover."""
     nodes = facts.commands.redis("cluster", "nodes")
     if any(node.is_failed for node in slot_map.nodes):
         return step(

@@ -1,4 +1,4 @@
-"""Turns what `archive run --auto-restore` has done into events."""
+"""Reports the actions of `archive run --auto-restore` as events."""
 
 from collections.abc import Iterator, Sequence
 
@@ -14,13 +14,13 @@ RESTORED = "jobs.restored"
 NOT_RESTORED = "jobs.not_restored"
 
 MAX_AGE_SECONDS = 3600
-"""Older records are not sent, so that a new `watch` does not repeat the past."""
+"""Older records are skipped, so that a new watcher does not report old restores."""
 
 
 def unsent(
     records: Sequence[AutoRestore], sent: Sequence[Notice], at: float, commands: Commands
 ) -> Iterator[Notice]:
-    """Yield a notice for each recent restore, or decision against one, that has not been sent."""
+    """Yield a notice for each recent restore or skipped restore not yet reported."""
     known = {
         notice.finding.since for notice in sent if notice.finding.id in (RESTORED, NOT_RESTORED)
     }

@@ -1,6 +1,7 @@
-"""Dates the findings that rest on a counter of the server, which only ever rises.
+"""Expires findings that are based on cumulative server counters.
 
-Doctor cannot tell when such a counter last rose. `watch` can, so the finding ends and may return.
+A single `doctor` run cannot tell when a counter last increased. `watch` can, so these findings can
+be resolved and raised again later.
 """
 
 from collections import Counter
@@ -17,13 +18,14 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 CALM_ROUNDS = 10
-"""Rounds without a rise after which the finding is over."""
+"""Number of checks without a counter increase before a finding is resolved."""
 
 CALM_CONNECTION_ROUNDS = 2
-"""The same for rejected connections. Clients retry at once, so an outage has no quiet rounds."""
+"""A lower threshold for rejected connections. Clients retry immediately, so the counter rises on
+every check during an outage."""
 
 Rises = dict[str, tuple[int, int]]
-"""By the id of its finding: a counter's last value, and for how many rounds it has not risen."""
+"""Maps a finding ID to its counter's last value and the number of checks since it increased."""
 
 
 def _counts(master: ServerActivity) -> dict[str, int]:
@@ -36,11 +38,11 @@ def _counts(master: ServerActivity) -> dict[str, int]:
 
 
 def dated(round_: Round, rises: Rises) -> Round:
-    """Update `rises`, and return the round without the findings that are over.
+    """Update the counter states in `rises` and drop resolved findings from the check.
 
-    A counter that is seen for the first time may have risen just now.
+    A counter seen for the first time is assumed to have just increased.
     """
-    # Without a connection no counter was read, and doctor's finding is about this moment.
+    # Without a connection there are no counters, and doctor's finding is current.
     if not round_.masters:
         return round_
 
@@ -49,7 +51,7 @@ def dated(round_: Round, rises: Rises) -> Round:
         totals.update(_counts(master))
     for name, count in totals.items():
         previous_count, calm_rounds = rises.get(name, (0, 0))
-        # A lower count has risen from zero since a restart.
+        # A lower count means that the server restarted and the counter has risen from zero.
         has_restarted = 0 < count < previous_count and len(round_.masters) == 1
         if count > previous_count or has_restarted:
             rises[name] = (count, 0)
@@ -61,13 +63,13 @@ def dated(round_: Round, rises: Rises) -> Round:
     for finding in round_.diagnoses.found:
         count, calm_rounds = rises.get(finding.id, (0, 0))
         if not count or (finding.id == "clients" and is_crowded):
-            # The finding does not rest on a counter, so doctor knows whether it is over.
+            # This finding is not counter-based, so rely on doctor's result.
             if not finding.is_over:
                 current.append(finding)
         elif calm_rounds >= (CALM_CONNECTION_ROUNDS if finding.id == "clients" else CALM_ROUNDS):
             logger.debug("%s: over, because its counter no longer rises", finding.id)
         elif finding.id == "clients":
-            # Doctor treats rejections as past unless they occur within its own two seconds.
+            # Doctor treats rejections as resolved unless they occur during its two-second sample.
             current.append(replace(finding, severity=Severity.SERIOUS, is_over=False))
         else:
             current.append(finding)

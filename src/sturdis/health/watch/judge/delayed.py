@@ -1,8 +1,8 @@
 """Decides whether delayed jobs pile up far enough beyond the usual number for an alert.
 
-The invariant: many delayed jobs alone never cause an alert. A campaign adds thousands at once, and
-a queue of reminders fills up every morning. The pile must keep growing, and the queue's past must
-show that this is not how it works.
+Invariant: a high number of delayed jobs never causes an alert by itself. A campaign adds thousands
+at once, and a reminder queue fills up every morning. The backlog must keep growing, and the queue's
+history must show that this is abnormal.
 """
 
 from sturdis.health.doctor.diagnosis import Diagnosis
@@ -22,19 +22,20 @@ logger = Logger(__name__)
 PILING_UP = "jobs.delayed_pileup"
 
 PEAK_FACTOR = 2
-"""A pile is unusual from this multiple of the usual peak, plus `MIN_JOBS`."""
+"""A backlog is unusual once it reaches this multiple of the usual peak, plus `MIN_JOBS`."""
 
 MIN_JOBS = 15
 
 MANY_JOBS = 200
-"""The excess from which a pile counts although most jobs of the queue still complete."""
+"""With this many excess jobs, a backlog can trigger an alert even if most jobs still complete."""
 
 HUGE_FACTOR = 10
-"""The multiple of a week's peak from which a pile counts although its delays are usual."""
+"""At this multiple of the weekly peak, a backlog can trigger an alert even if the delays are
+normal."""
 
 
 def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
-    """Return the finding if delayed jobs pile up, unless that `is_explained` by another one."""
+    """Return a finding if delayed jobs are piling up and no other finding explains it."""
     delays = context.record.delays
     pile = delays.pile
     if pile is None:
@@ -69,7 +70,7 @@ def judge(context: QueueContext, *, is_explained: bool) -> Diagnosis | None:
 
 
 def _why_harmless(context: QueueContext, pile: Pile, excess: int) -> str | None:
-    """Return why an unusual pile needs no alert, for the debug log; None if it does."""
+    """Return the reason not to alert on a backlog (for the debug log), or None to alert."""
     delays = context.record.delays
     if pile.growths <= FEW or pile.last_growth - pile.since < context.late_seconds:
         return "they have not kept growing"

@@ -1,4 +1,4 @@
-"""Compares a round with the one before: restarts, failovers, flushes, and jobs that vanished.
+"""Compares consecutive checks to detect restarts, failovers, flushes and lost jobs.
 
 The invariant: a job counts as lost only if no event can explain why it is gone. Where events were
 missed, the count is a lower bound.
@@ -40,7 +40,7 @@ FINAL_EVENTS = ("completed", "failed", "removed")
 """The BullMQ events that explain why a job is no longer unfinished."""
 
 NOTICED_SECONDS = 30
-"""How long after a loss a backup by exports may notice it."""
+"""How long an export-mode backup may take to detect a loss."""
 
 MAX_SIMILAR_EVENTS_PER_HOUR = 3
 """Limits repeated notifications, such as for a server that crashes in a loop."""
@@ -88,12 +88,12 @@ class Baseline(Struct, frozen=True):
 
     @property
     def unfinished(self) -> int:
-        """The unfinished jobs of all queues."""
+        """The total number of unfinished jobs across all queues."""
         return sum(mark.unfinished for mark in self.queues.values())
 
 
 class Event(Struct, frozen=True):
-    """Something that happened between two rounds."""
+    """A restart, failover, flush or job loss that occurred between two checks."""
 
     finding: Diagnosis
     lost: Sequence[Queue] = ()
@@ -101,7 +101,7 @@ class Event(Struct, frozen=True):
     jobs: int = 0
     """The number of lost jobs."""
     prevention: str = ""
-    """The advice that also holds if there is a backup."""
+    """Preventive advice that applies even if there is a backup."""
 
 
 def compare(
@@ -261,8 +261,8 @@ def _lost(mark: QueueMark, round_: Round) -> int:
     reaches_last_round = events and events[0].age > window
     if was_reset or is_whole_stream or reaches_last_round:
         return max(0, decrease - _ended(mark, history, window))
-    # The sample does not reach back to the last round. But every ended job writes an event, so the
-    # stream's growth is an upper bound on them.
+    # The sample does not go back to the previous check. Every finished job writes an event, so use
+    # the stream's growth as an upper bound.
     added = history.events_added
     if added is None or mark.events_added is None or added < mark.events_added:
         return 0
@@ -270,7 +270,7 @@ def _lost(mark: QueueMark, round_: Round) -> int:
 
 
 def _ended(mark: QueueMark, history: History, seconds: float) -> int:
-    """Return how many of the jobs counted in `mark` may have ended in the last `seconds`."""
+    """Return how many previously counted jobs may have finished in the last `seconds`."""
     ended = 0
     newer = set[str]()
     for event in history.events:
@@ -331,9 +331,9 @@ def _without_archive(commands: Commands) -> str:
 def is_known(
     notice: Notice, sent: Sequence[Notice], seconds: float, notified: Collection[str] = ()
 ) -> bool:
-    """Return whether a finding's new losses are all events that were sent in the last `seconds`.
+    """Return whether all new losses were already reported within the last `seconds`.
 
-    `notified` are the subjects that earlier notices of the finding have named.
+    `notified` lists the subjects covered by earlier notices for this finding.
     """
     recent = [
         event
@@ -351,7 +351,7 @@ def is_known(
 def worth_telling(
     event: Diagnosis, at: float, sent: Sequence[Notice], lost_jobs: int = 0
 ) -> Notice | None:
-    """Return the notice of an event; None if too many like it were sent in the last hour.
+    """Return an event's notice, or None if too many similar ones were sent in the last hour.
 
     A loss that is more than twice as large as the earlier ones is always reported.
     """

@@ -39,27 +39,28 @@ logger = Logger(__name__)
 CRASHING = "workers.crashing"
 
 MOST = 0.8
-"""A name with this share of a queue's failures accounts for them."""
+"""A queue's failures are attributed to a job name that has at least this fraction of them."""
 
 RARE_SECONDS = 11 * HOUR
-"""A scheduler is rare if its next run is at least this long after the one that failed."""
+"""A scheduler is infrequent if its next run is at least this long after the failed run."""
 
 MANY_SCHEDULERS = 5
-"""This many schedulers of one job are taken to be the customers', and a few of those may fail."""
+"""With this many schedulers for one job, they are assumed to be per customer, and a few failures
+are tolerated."""
 
 PUT_BACK = ("jobs.retrying", "jobs.looping", "jobs.stalling")
-"""Doctor's findings on jobs that run again and again without an end."""
+"""Findings for jobs that are repeatedly requeued without finishing."""
 
 
 def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagnosis]:
-    """Return the findings if jobs fail, which are tracked as one alert.
+    """Return the findings for failing jobs, which are tracked as a single alert.
 
-    Doctor's findings on failures explain them, or go into the digest.
+    Doctor's failure findings are either used as the explanation or added to the digest.
     """
     _begin_incidents(context)
     _drop_incidents(context)
     stuck = retrying.stuck_names(context)
-    # `_any_failure` decides this one from the events.
+    # jobs.failed is derived from events in `_any_failure` instead.
     from_doctor = [finding for finding in from_doctor if finding.id != "jobs.failed"]
     if len(stuck) == 1:  # doctor would blame the whole queue
         from_doctor = [finding for finding in from_doctor if finding.id != retrying.RETRYING]
@@ -72,12 +73,12 @@ def judge(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> list[Diagn
     if finding is None or ALL_JOBS not in finding.subjects:
         findings += (retrying.describe(context, name, backoff) for name, backoff in stuck.items())
     elif len(stuck) > 1:
-        # A rare name that only fails along with the queue must not hold up its resolution.
+        # An infrequent job that only failed with the rest of the queue must not delay resolution.
         for name, backoff in stuck.items():
             if backoff.since >= (context.record.total.last_completed or 0) - context.every:
                 context.record.names[name].backoff = None
 
-    # Incidents that are already over have now had their one chance of being reported.
+    # Clear finished incidents, so that they are reported at most once.
     for runs in context.record.all_runs():
         if runs.failing and runs.failing.is_over:
             runs.excuse()
@@ -102,7 +103,7 @@ def _log_counts(context: QueueContext) -> None:
 
 
 def _begin_incidents(context: QueueContext) -> None:
-    """Begin the incidents that depend on more than the outcomes of jobs."""
+    """Open the incidents that cannot be detected from job outcomes alone."""
     record = context.record
 
     # A nightly job would take days to fail several times, so its first failure counts.
@@ -122,7 +123,7 @@ def _begin_incidents(context: QueueContext) -> None:
     for runs in record.all_runs():
         runs.check_streak(context.now, context.late_seconds)
 
-    # The queue has a longer past than a name, so it may notice that name's failures first.
+    # The queue has more history than a job name, so its baseline may detect the failures first.
     if record.total.failing and not context.has_queue_wide_alert:
         for runs in record.names.values():
             if runs.failed_in_a_row >= max(STREAK, MOST * record.total.failed_lately):
@@ -132,7 +133,7 @@ def _begin_incidents(context: QueueContext) -> None:
 def _drop_incidents(context: QueueContext) -> None:
     """Drop the incidents that are over and need no alert, or that have lasted too long."""
     if FAILING in context.notified:
-        # More jobs may have failed between the last round and the end.
+        # More jobs may have failed between the previous check and the end of the incident.
         subjects = _subjects(context)
         if context.has_queue_wide_alert:
             subjects = {ALL_JOBS: (OTHER_NAMES, context.record.total)}
@@ -143,13 +144,14 @@ def _drop_incidents(context: QueueContext) -> None:
         if failing is None:
             continue
         if failing.is_over:
-            # What began and ended between two rounds is still reported, unless it is small or old.
+            # Still report an incident that started and ended between checks, unless it is small or
+            # old.
             is_small = failing.failed - failing.retried < LONG_STREAK
             is_old = (runs.last_failed or 0) < context.record.watched_since
             if is_small or is_old or FAILING in context.notified:
                 runs.excuse()
         elif failing.completed_between:
-            # A share of failures that stays for days is the new baseline.
+            # A failure rate that persists for days becomes the new baseline.
             if context.now - failing.since > LAPSE:
                 runs.accept(failing)
                 context.lapsed.add(FAILING)
@@ -186,11 +188,11 @@ def _subjects(context: QueueContext) -> Subjects:
 
 
 def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return one finding for all incidents that the counts of the queue show."""
+    """Return a single finding for all incidents detected from the queue's job counts."""
     record = context.record
     total = record.total
     if context.has_queue_wide_alert:
-        # The queue's own counts decide when the names that succeed again have recovered.
+        # For job names that are succeeding again, the queue-wide counts determine recovery.
         for runs in record.names.values():
             if runs.failing and runs.failing.completed_in_a_row:
                 runs.excuse()
@@ -215,7 +217,7 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
             if runs is not record.names.get(name):
                 subjects[subject] = name, runs
     else:
-        # The failures of a name are not a second incident of the queue.
+        # Don't report a job name's failures again as a queue-wide incident.
         total.failing = None
         total.forget_pending()
 
@@ -225,14 +227,14 @@ def _counted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnos
 
 
 def _since_first_alert(context: QueueContext, finding: Diagnosis, *errors: str) -> AffectedJobs:
-    """Return the jobs of a finding that does not come from the counts, and has no exact period."""
+    """Select jobs from the start of the alert, for findings with no exact time range."""
     notified = context.notified.get(FAILING)
     first = notified if notified and notified.id == finding.id else finding
     return AffectedJobs(first.since or context.now, signatures=errors)
 
 
 def _name_of_streak(record: Record) -> str:
-    """Return the job name of nearly all the queue's failures in a row; empty if there is none."""
+    """Return the job name that dominates the current failure streak, or an empty string."""
     total = record.total
     streaks = {
         name: runs.failed_in_a_row
@@ -246,9 +248,9 @@ def _name_of_streak(record: Record) -> str:
 
 
 def _failing_on_their_own(record: Record) -> list[str]:
-    """Return the names whose incidents must outlast the queue's, unless they succeed too.
+    """Return the job names whose incidents stay open even if the queue recovers.
 
-    Such a name was already failing before the others, or is the only one that was seen to fail.
+    These were either failing before the others, or were the only jobs seen to fail.
     """
     since = record.total.failing.since if record.total.failing else 0
     only_name = _name_of_streak(record)
@@ -275,7 +277,7 @@ def _every_job_fails(context: QueueContext, subjects: Subjects) -> bool:
         if any(schedule.job_name == name for schedule in record.schedules.values()):
             return False
 
-    # So does a batch of one name, while the other names were not even tried.
+    # A batch of same-named jobs can also produce a streak before any other job has run.
     name = _name_of_streak(record)
     is_named = name not in (UNNAMED, OTHER_NAMES)
     if is_named and record.has_other_names(name) and not context.has_queue_wide_alert:
@@ -299,14 +301,14 @@ def _is_queue_wide(context: QueueContext, subjects: Subjects) -> bool:
 
 
 def _uncounted(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> Diagnosis | None:
-    """Return doctor's finding if counts cannot show the problem, with the jobs that it affects."""
+    """Fall back to doctor's finding, with its affected jobs, if counts miss the problem."""
     finding = _trusted_finding(context, from_doctor)
     if finding is None or finding.id == "jobs.looping":
         return finding
     if finding.id == retrying.RETRYING:
         if jobs := context.activity.retrying:
             finding = replace(finding, seen=f"{finding.seen}\n{jobs_are(jobs)} in backoff")
-        # Doctor's sample may not have the first of these jobs.
+        # Doctor's sample may not include the earliest affected job.
         since = min(finding.since or context.now, context.record.first_put_back or context.now)
         finding = replace(finding, since=since)
         pending = context.queue.history.pending if context.queue.history else ()
@@ -347,7 +349,7 @@ def _trusted_finding(context: QueueContext, from_doctor: Sequence[Diagnosis]) ->
 
 
 def _any_failure(context: QueueContext) -> Diagnosis | None:
-    """Return the finding of `failures=none`, which holds until a later job completes."""
+    """Return the finding for the `failures=none` rule, open until a later job completes."""
     total = context.record.total
     recent = context.activity.recent
     notified = context.notified.get(FAILING)

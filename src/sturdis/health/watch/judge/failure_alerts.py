@@ -1,4 +1,4 @@
-"""Words the alerts that failing.py has decided on."""
+"""Builds the text of job failure alerts."""
 
 from collections.abc import Sequence
 
@@ -25,11 +25,11 @@ from sturdis.text.units import counted, listed, printable, shortened
 LIST_FAILED = "list the failed jobs with their errors, and fix the cause"
 
 Subjects = dict[str, tuple[str, Runs]]
-"""The failing schedulers and job names by their description, each with its job name."""
+"""Maps the label of each failing scheduler or job to its job name and run statistics."""
 
 
 def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool) -> Diagnosis:
-    """Return one finding for the incidents of these subjects."""
+    """Return a single finding that covers all the failing jobs and schedulers."""
     record = context.record
     since = min(runs.failing.since for _name, runs in subjects.values() if runs.failing)
     names = sorted({name for name, _runs in subjects.values()})
@@ -80,7 +80,7 @@ def describe(context: QueueContext, subjects: Subjects, *, every_job_fails: bool
 
 
 def _stops_main_work(record: Record, name: str, runs: Runs) -> bool:
-    """Return whether all jobs fail that have the name of most of the queue's jobs."""
+    """Return whether the queue's most common job name is failing on every run."""
     is_scheduled = any(schedule.job_name == name for schedule in record.schedules.values())
     all_fail = runs.failed_in_a_row >= max(STREAK, runs.failed_lately / 2)
     return all_fail and record.is_main_name(name) and not is_scheduled
@@ -109,7 +109,7 @@ def _counts(runs: Runs) -> str:
 def explained(
     finding: Diagnosis, context: QueueContext, from_doctor: Sequence[Diagnosis]
 ) -> Diagnosis:
-    """Add the most frequent error of the incident, and doctor's cause if the library raised it."""
+    """Add the most frequent error, and doctor's explanation if BullMQ or Bull raised it."""
     seconds = context.now - (finding.since or 0) + 1
     failures = [
         failure for failure in outcomes.failures_of(context.queue) if failure.age <= seconds
@@ -129,7 +129,7 @@ def explained(
 def with_reruns(
     finding: Diagnosis, context: QueueContext, affected: Sequence[AffectedJobs]
 ) -> Diagnosis:
-    """Note which jobs a finding affects, and add the command that runs only those again."""
+    """Record the affected jobs and add a command that retries only those jobs."""
     context.affected += affected
     queue = context.queue
     # More jobs will fail before somebody runs the command.

@@ -1,6 +1,6 @@
-"""Checks the rules that a team has written, and knows every id that `--ignore` can name.
+"""Validates user-defined rules against the IDs that `--ignore` accepts.
 
-A finding may not occur for months, so ids are validated against this list instead.
+IDs are checked against a static list, because a finding may not occur for months.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -24,11 +24,11 @@ UNSEEN_IDS = (
 )  # fmt: skip
 
 LOG_ID_PREFIX = "logs."
-"""The prefix of the ids of `doctor --logs`, which a spec may also ignore."""
+"""The ID prefix for `doctor --logs` findings, which the config file can also ignore."""
 
 
 def known_ids() -> set[str]:
-    """Return the ids of all findings, events and "could not be seen" notes."""
+    """Return the IDs of all findings, events and "could not be checked" notes."""
     ids = {*CATALOG, *UNSEEN_IDS}
     ids.update(check.id for check in CHECKS)
     ids.update(kind.value for kind in Kind)
@@ -45,7 +45,7 @@ def misspelled_ids(rules: Iterable[str]) -> Iterator[str]:
 
 
 def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterator[str]:
-    """Yield a warning for each rule of `--ignore` that names a queue the server does not have."""
+    """Yield a warning for each `--ignore` rule that refers to a nonexistent queue."""
     for rule in ignore.parse(rules).rules:
         on_queue = ignore.Rule("*", rule.queue)
         exists = any(on_queue.matches([rule.id], queue.name, queue.prefix) for queue in queues)
@@ -55,7 +55,7 @@ def misspelled_queues(rules: Iterable[str], queues: Collection[Queue]) -> Iterat
 
 
 def diagnose_mistakes(*mistakes: str) -> list[Diagnosis]:
-    """Return a finding if some rules do not apply: nobody reads the log of a watcher."""
+    """Report invalid rules as a finding, since a log warning would likely go unnoticed."""
     finding = Diagnosis(
         "watch.spec",
         Severity.SERIOUS,

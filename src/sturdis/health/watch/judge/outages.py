@@ -1,4 +1,4 @@
-"""Words the alerts on a server that stops all queues at once."""
+"""Builds alerts for server outages that affect all queues."""
 
 from msgspec.structs import replace
 
@@ -16,7 +16,7 @@ AFFECT_ALL_QUEUES = REFUSING_COMMANDS | {UNREACHABLE, "memory.used"}
 
 
 def unreachable(error: SturdisError, *, has_answered: bool) -> Diagnosis:
-    """Return the finding for a round that could not examine the server."""
+    """Return the finding for a check that could not examine the server."""
     do = error.do
     if has_answered and error.code == "target.unreachable":  # the address is known to be right
         do = (

@@ -1,4 +1,4 @@
-"""What the rules know about one queue in one round, and what they note beside their findings."""
+"""Per-queue input and output state for the alert rules during one check."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,10 +16,10 @@ from sturdis.text.units import printable
 MAX_NAMES_SHOWN = 3
 
 ALL_JOBS = "its jobs"
-"""The subject of an incident that no one name accounts for. It is stored, and never shown."""
+"""The subject of an incident that is not specific to one job name. Stored, but never displayed."""
 
 LAPSE = 2 * DAY
-"""After this time without a run, or at a level that stays, an incident is dropped."""
+"""An incident expires after this long with no job runs, or at a persistently raised level."""
 
 
 @dataclass
@@ -31,30 +31,30 @@ class QueueContext:
     activity: QueueActivity
     now: float
     every: float
-    """Seconds between two rounds."""
+    """The check interval in seconds."""
     commands: Commands
     notified: Mapping[str, Diagnosis]
-    """The queue's open findings that have been notified, by `notices.symptom_of`."""
+    """The queue's open findings that have already been sent, keyed by `notices.symptom_of`."""
     workers: Sequence[Client] | None
-    """None if they are not visible."""
+    """The connected workers, or None if they cannot be listed."""
     is_server_stopped: bool
     unusual: list[Diagnosis] = field(default_factory=list)
-    """What belongs into the digest."""
+    """Findings to include in the daily digest."""
     certain: set[str] = field(default_factory=set)
-    """The symptoms that need no second round to confirm them."""
+    """Symptoms that can be reported without confirmation by a second check."""
     lapsed: set[str] = field(default_factory=set)
-    """The symptoms that have lasted so long that they are taken to be intended."""
+    """Symptoms that have lasted long enough to be considered intentional."""
     affected: list[AffectedJobs] = field(default_factory=list)
-    """The jobs that the current incidents made fail, including any that has just ended."""
+    """The jobs affected by current incidents, including incidents that have just ended."""
 
     @property
     def late_seconds(self) -> float:
-        """The wait from which a job counts as late."""
+        """How long a job can wait before it counts as late."""
         return late_seconds(self.every)
 
     @property
     def lacks_workers(self) -> bool:
-        """Whether jobs are waiting, and the workers that the queue should have are gone."""
+        """Whether jobs are waiting and the queue's required workers are not connected."""
         is_unserved = self.workers is not None and not self.workers
         return (
             is_unserved and self.queue.expected.workers == "always" and self.queue.after.waiting > 0
@@ -67,7 +67,7 @@ class QueueContext:
         return notified is not None and ALL_JOBS in notified.subjects
 
     def subject_of(self, name: str) -> str:
-        """Return how alerts identify a job name: by its scheduler, if it has one."""
+        """Return the label for a job name in alerts, using its scheduler if it has one."""
         for schedule in reversed(self.record.schedules.values()):
             if schedule.job_name == name:
                 return f"scheduler {schedule.title}"

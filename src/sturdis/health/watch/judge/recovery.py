@@ -1,4 +1,4 @@
-"""Words what is true now that an alert has ended. A message adds "in QUEUE" to each phrase."""
+"""Recovery phrases for resolved alerts. Notifications append "in QUEUE" to each phrase."""
 
 from sturdis.health.doctor.catalog import Trait, ids_with
 from sturdis.health.doctor.diagnosis import Diagnosis
@@ -62,9 +62,10 @@ _PROMISES = {check.id: check.promise for check in CHECKS}
 
 
 def describe(finding: Diagnosis, doubt: str, round_: Round) -> str:
-    """Return the phrase for a finding that has ended; `doubt` is its note if no fix was seen.
+    """Return the recovery phrase for a resolved finding.
 
-    It is empty if nothing more is known than that the finding is no longer reported.
+    `doubt` is the resolution note if no fix was observed. The result is empty if the finding simply
+    stopped being reported.
     """
     if doubt == notices.LAPSED:
         return ""

@@ -1,4 +1,4 @@
-"""Builds the commands that run the jobs of an incident again.
+"""Builds the commands that retry the jobs affected by an incident.
 
 The invariant: a command that changes jobs selects no job outside the incident. Running a job twice
 can charge a card twice, so a command is limited to the incident's job name, error and period. The
@@ -16,7 +16,7 @@ from sturdis.model.bullmq.queues import Queue
 from sturdis.model.commands import Commands
 
 CLOCK_SECONDS = 1
-"""Widens a period, since events have the server's time and jobs have their worker's."""
+"""Margin added to time ranges, because events use the server's clock and jobs use the worker's."""
 
 ONLY_IF_UNINTENDED = (
     "check the error before you retry anything. It also occurred before this incident, so these "
@@ -32,7 +32,7 @@ def selectable(name: str) -> str:
 def find_step(
     purpose: str, queue: Queue, commands: Commands, jobs: AffectedJobs, state: str
 ) -> str:
-    """Return a step that lists the jobs of a period with their errors. It only reads."""
+    """Return a read-only step that lists the jobs in a time range with their errors."""
     filters = _filters(jobs.name, ANY_ERROR, jobs.since, jobs.until)
     return step(purpose, queue_task(commands, "find", queue, "--state", state, *filters))
 
@@ -40,7 +40,7 @@ def find_step(
 def retry_step(
     purpose: str, queue: Queue, commands: Commands, affected: Iterable[AffectedJobs]
 ) -> str:
-    """Return a step that retries the failed jobs; empty if they cannot be told from others."""
+    """Return a step that retries the affected jobs, or "" if they cannot be identified."""
     identified = [jobs for jobs in affected if jobs.signatures]
     retries = [
         queue_task(commands, "retry", queue, *filters) for filters in _selections(identified)
@@ -53,9 +53,9 @@ def retry_step(
 def promote_step(
     purpose: str, queue: Queue, commands: Commands, affected: Sequence[AffectedJobs]
 ) -> str:
-    """Return a step that ends the backoff of the jobs.
+    """Return a step that promotes the affected jobs, skipping their backoff.
 
-    Their error may be unknown, since these jobs will get another attempt anyway.
+    The error does not have to be known, since these jobs would be retried anyway.
     """
     identified = [jobs for jobs in affected if jobs.signatures]
     selections = _selections(identified or affected)
@@ -65,7 +65,7 @@ def promote_step(
 
 
 def _selections(affected: Sequence[AffectedJobs]) -> Iterator[list[str]]:
-    """Yield the filters of one command for each job name and error, without overlaps."""
+    """Yield non-overlapping filter arguments for each job name and error."""
     of_all_names = {error for jobs in affected if not jobs.name for error in jobs.signatures}
     groups: dict[tuple[str, str], list[AffectedJobs]] = {}
     for jobs in affected:

@@ -21,11 +21,11 @@ from sturdis.text.units import counted
 ABOUT_FAILURES = ids_with(Trait.FAILS_JOBS)
 
 MAX_AFFECTED = 100
-"""Bounds the state of an alert that stays open while many job names fail and recover."""
+"""Limits the state stored for a long-running alert in which many job names fail and recover."""
 
 
 class IncidentCounts(Struct, frozen=True):
-    """The outcomes of a queue's jobs since the first round that found a problem."""
+    """A queue's job outcomes since a problem was first detected."""
 
     kept_before: int = 0
     """The size of the queue's `failed` set before the problem."""
@@ -40,13 +40,13 @@ class IncidentCounts(Struct, frozen=True):
     job_names: frozenset[str] = frozenset()
     """The names of the affected jobs; empty if the problem was not limited to known names."""
     affected: tuple[AffectedJobs, ...] = ()
-    """The jobs that the problem made fail."""
+    """The jobs that failed because of the problem."""
 
 
 def with_round(
     counts: IncidentCounts | None, finding: Diagnosis, round_: Round
 ) -> IncidentCounts | None:
-    """Add a round's job outcomes to a finding's counts; None until its queue has been read."""
+    """Add a check's job outcomes to the counts. Return None until the queue has been read."""
     queue = round_.queues.get(finding.place)
     if queue is None:
         return counts
@@ -54,14 +54,14 @@ def with_round(
     kept = queue.failed_jobs
     recent = activity.recent
     if counts is None:
-        if finding.id in ABOUT_FAILURES:  # it took some failures to find it
+        if finding.id in ABOUT_FAILURES:  # include the failures that triggered it
             recent = replace(recent, failed=max(recent.failed, activity.failed_lately))
         kept_before = max(0, kept - max(0, recent.failed - recent.retried))
         counts = IncidentCounts(kept_before, job_names=frozenset(finding.job_names))
         recent = replace(recent, completed=0)  # they completed before the problem was found
     stalled = len(queue.after.unlocked) if finding.id == "jobs.stalled" else 0
     is_named = counts.job_names and finding.job_names
-    # A later round knows the errors and the end of the same failures better.
+    # Later checks have more accurate errors and end times for the same failures.
     newer = round_.affected.get(finding.place, ()) if finding.id in ABOUT_FAILURES else ()
     affected = {(jobs.name, jobs.since): jobs for jobs in (*counts.affected, *newer)}
     return replace(
@@ -78,7 +78,7 @@ def with_round(
 
 
 def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: Commands) -> Notice:
-    """Add to the end of a problem the failed, dropped and unfinished jobs that it leaves behind."""
+    """Add a summary of failed, dropped and unfinished jobs to a resolution notice."""
     finding = end.finding
     queue = round_.queues.get(finding.place)
     kept = queue.failed_jobs if queue else 0
@@ -101,7 +101,7 @@ def with_remains(end: Notice, counts: IncidentCounts, round_: Round, commands: C
         outcome = FAILED_LEFT
     if queue and (in_backoff := _in_backoff(finding, queue, round_)):
         sentences.append(in_backoff)
-        # Attempts may have failed after the last job that ran out of them.
+        # More attempts may have failed after the last job that failed permanently.
         attempts = [replace(jobs, until=round_.at) for jobs in affected] or [period]
         purpose = (
             "skip the backoff of the jobs that failed an attempt in this incident. Any others, "

@@ -1,7 +1,7 @@
-"""Decides whether every job of one name fails its attempts, while they still have some left.
+"""Detects job names that fail on every attempt but still have retries left.
 
-The invariant: only a success of the same name resolves the incident. Other jobs of the queue may
-have been succeeding all along.
+Invariant: only a successful job with the same name resolves the incident. Other jobs in the queue
+may have been succeeding all along.
 """
 
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ PROMOTE = "then skip the backoff of these jobs"
 
 
 def stuck_names(context: QueueContext) -> dict[str, Backoff]:
-    """Return the job names that only ever go into backoff, and note which jobs that affects."""
+    """Return the job names that keep retrying without success, and record the affected jobs."""
     stuck = {}
     for name, runs in context.record.names.items():
         backoff = runs.backoff
@@ -52,7 +52,7 @@ def _affected(name: str, backoff: Backoff, until: float | None = None) -> Affect
 
 
 def describe(context: QueueContext, name: str, backoff: Backoff) -> Diagnosis:
-    """Return the finding for one of the `stuck_names`."""
+    """Return the finding for a job name that is stuck retrying."""
     queue = context.queue.queue
     affected = _affected(name, backoff)
     noun = "job" if name == OTHER_NAMES else f"{printable(name)} job"

@@ -1,8 +1,8 @@
 """Turns doctor's findings and the history of each queue into alerts, and entries of the digest.
 
-The invariant: a queue has at most one alert for each of two symptoms, which are that jobs wait
-(waiting.py) and that jobs fail (failing.py). Doctor's findings explain a symptom, and do not add
-alerts of their own for it. What is unusual but does no damage goes into the daily digest.
+Invariant: a queue has at most one alert for waiting jobs (waiting.py) and one for failing jobs
+(failing.py). Doctor's findings explain these symptoms instead of raising separate alerts. Unusual
+but harmless conditions go into the daily digest.
 """
 
 from collections import defaultdict
@@ -32,7 +32,7 @@ SCHEDULER_GONE = "schedulers.gone"
 PRODUCER_STOPPED = "producer.stopped"
 
 FOLLOW_A_STOP = {"jobs.absent", "schedulers.overdue"}
-"""The findings that are no news while the jobs of their queue wait anyway."""
+"""Findings that are redundant while the queue already has an alert for waiting jobs."""
 
 LAPSE_SECONDS = 7 * DAY
 """Time after which a missing scheduler is assumed to be removed on purpose."""
@@ -45,14 +45,14 @@ def judge_round(
     expectations: Expectations,
     commands: Commands,
 ) -> Round:
-    """Return the round with the job statistics of its queues, and their findings judged.
+    """Apply the alert rules to a check's findings, and add each queue's job statistics.
 
     Args:
-        round_: With doctor's findings.
-        tallies: The tally of each queue whose events are read, with its server's time.
-        notified: The open findings that have been notified.
-        expectations: Those of the user.
-        commands: Builds the commands of the advice.
+        round_: The check, containing doctor's findings.
+        tallies: The event counts and server time for each queue whose events are read.
+        notified: The open findings that have already been sent.
+        expectations: The user's per-queue rules.
+        commands: Builds the suggested commands.
     """
     by_place: dict[str, list[Diagnosis]] = defaultdict(list)
     for finding in round_.diagnoses.found:
@@ -200,7 +200,7 @@ def _missed_run(context: QueueContext, name: str, interval: float) -> Diagnosis 
 
 
 def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
-    """Yield a finding if permanent schedulers are gone. Forget the other ones that are gone."""
+    """Report missing permanent schedulers, and stop tracking other removed schedulers."""
     schedules = context.record.schedules
     missing = []
     for member, schedule in [*schedules.items()]:
@@ -223,7 +223,7 @@ def _scheduler_gone(context: QueueContext) -> Iterator[Diagnosis]:
 
 
 def _was_permanent(gone: Schedule, context: QueueContext) -> bool:
-    """Return whether a scheduler that is gone was meant to stay."""
+    """Return whether a missing scheduler was meant to be permanent."""
     notified = context.notified.get(SCHEDULER_GONE)
     if notified and f"scheduler {gone.title}" in notified.subjects:
         return True
@@ -259,7 +259,7 @@ def _gone(schedules: Sequence[Schedule], context: QueueContext) -> Diagnosis:
 
 
 def _note_quiet_producer(context: QueueContext) -> None:
-    """Note a quiet producer for the digest, since counts cannot tell it from a holiday."""
+    """Add an idle producer to the digest instead of alerting, since it may be a holiday."""
     arrivals = context.record.arrivals
     notified = context.notified.get(PRODUCER_STOPPED)
     # Close an alert that 0.3.0 has left open.

@@ -1,7 +1,8 @@
-"""Finds what `doctor` would call critical although no alert is open, for the dashboard.
+"""Finds critical problems that have no open alert, for display on the dashboard.
 
-Alerts wait out a deployment, and accept a failure rate that is usual. The dashboard must still not
-say that all is well then. Most rounds do not run doctor on a queue, so the counts stand in for it.
+Alerts allow time for deployments and tolerate a queue's usual failure rate, but the dashboard must
+not show those queues as healthy. Most checks do not run doctor on a given queue, so job counts are
+used instead.
 """
 
 from collections.abc import Iterable, Iterator

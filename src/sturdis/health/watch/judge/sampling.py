@@ -14,23 +14,23 @@ from sturdis.model.bullmq.expectations import Expectation
 from sturdis.model.bullmq.queues import QueueSnapshot, unfinished
 
 TURN_ROUNDS = 120
-"""Every queue is sampled at least once in this many rounds."""
+"""Every queue is sampled at least once in this many checks."""
 
 LONGEST_PAUSE = 1_024
-"""The most rounds between two samples for the same weak sign."""
+"""Maximum number of checks between two samples triggered by the same hint."""
 
 BUSY_SHARE = 0.3
 """CPU use, as a fraction of one core, above which the server's load is sampled."""
 
 SERVER_COMMANDS, QUEUE_COMMANDS = 40, 10
-"""What a round sends for each master, and for each queue that it only counts."""
+"""Estimated commands per check for each master, and for each queue that is only counted."""
 
 SAMPLE_COMMANDS = 300
-"""What a round sends for each queue that it samples, unless the queue has few jobs."""
+"""Estimated commands per check for each sampled queue. Small queues need fewer."""
 
 ODD_EVENTS = ("deduplicated", "duplicated", "stalled")
 ODD_STATES = ("delayed", "prioritized", "waiting-children")
-"""What a healthy queue may have in every round, but that can be the sign of a problem."""
+"""Events and states that are common in healthy queues but can also indicate a problem."""
 
 
 def is_troubled(
@@ -62,7 +62,7 @@ def is_troubled(
 def hints(
     queue: QueueSnapshot, before: QueueSnapshot | None, tally: Tally, now: float
 ) -> Iterator[str]:
-    """Yield weak signs of trouble, for which a queue is sampled with exponential backoff."""
+    """Yield hints of a possible problem, which trigger sampling with exponential backoff."""
     if before is None:
         yield "new"
     else:
@@ -88,14 +88,14 @@ def hints(
 
 
 class SamplingBackoff:
-    """Exponential backoff for sampling a queue that keeps showing the same weak sign."""
+    """Exponential backoff for sampling a queue that keeps producing the same hint."""
 
     def __init__(self) -> None:
         self._due: dict[str, tuple[int, int]] = {}
-        """For each hint: the next round in which it counts, and the current backoff in rounds."""
+        """Maps each hint to the check at which it is next due and its current backoff."""
 
     def is_due(self, current: list[str], round_number: int) -> bool:
-        """Return whether to sample the queue: the backoff of a `current` weak sign has run out."""
+        """Return whether the backoff has expired for any of the `current` hints."""
         self._due = {
             hint: (due, pause)
             for hint, (due, pause) in self._due.items()
@@ -110,9 +110,9 @@ class SamplingBackoff:
 
 
 def mean_commands(first: Round, commands: int) -> int:
-    """Estimate the commands of an average round, given those that the first one sent.
+    """Estimate the average number of commands per check from the first check's count.
 
-    The first round samples every queue, which only one round in `TURN_ROUNDS` does later.
+    The first check samples every queue. After that, only one in `TURN_ROUNDS` does.
     """
     counting = SERVER_COMMANDS * len(first.masters) + QUEUE_COMMANDS * len(first.queues)
     with_findings = {finding.place for finding in first.diagnoses.found if finding.queue}

@@ -1,7 +1,7 @@
-"""Decides when to send a finding, a reminder of it, and its resolution.
+"""Decides when to send alerts, reminders and resolutions.
 
-The invariant: an alert is resolved only by rounds that could have detected it. A round that was
-unable to look leaves it open.
+Invariant: an alert is only resolved by checks that could have detected it. If a check cannot read
+the relevant data, the alert stays open.
 
 The findings of a queue that share a symptom are one incident, which is tracked under one key.
 """
@@ -38,19 +38,19 @@ from sturdis.text.units import listed
 logger = Logger(__name__)
 
 HOLD = 2
-"""Consecutive rounds with a finding before it is sent, and without it before it is resolved."""
+"""Number of consecutive checks required to send an alert, and to resolve it."""
 
 FLAPPING_HOLD = 15
-"""Clear rounds that resolve a finding which has come back. It doubles with each return."""
+"""Number of clean checks required to resolve a recurring finding. Doubles on each recurrence."""
 
 LONGEST_HOLD = 480
 
 REMEMBERED = 60
-"""A finding that reappears within this many rounds of its resolution counts as flapping."""
+"""A finding that reappears within this many checks of being resolved is considered flapping."""
 
 EASED_ROUNDS = 5
-"""Rounds at a lower urgency after which a server problem is sent again if it gets worse. It doubles
-each time."""
+"""After this many checks at a lower urgency, a server problem alerts again if it worsens. Doubles
+on each de-escalation."""
 
 FLAPS = "A similar alert ended recently, so this one stays open until {} checks find no problem."
 
@@ -75,38 +75,41 @@ class Tracked(Struct, frozen=True):
     finding: Diagnosis
     """The finding as it was last detected, with `since` set."""
     blind_spots: frozenset[str] = frozenset()
-    """Blind spots that do not prevent its resolution, since it was detected despite them."""
+    """Monitoring gaps that do not block resolution, because the finding was detected despite them.
+    """
     consecutive_rounds: int = field(default=0, name="held")
-    """Consecutive rounds that detected it with the same urgency; 0 if the last one did not."""
+    """Number of consecutive checks that detected the finding at the same urgency, or 0 if the last
+    check did not."""
     absent: int = 0
     """Rounds that have confirmed the finding's absence since it was last detected."""
     notified_urgency: int = field(default=0, name="told")
-    """The highest `urgency` that was notified; 0 before that, and after its resolution."""
+    """The highest urgency sent so far, or 0 if the alert is unsent or resolved."""
     notified_at: float = field(default=0.0, name="told_at")
     ends: int = 0
     """How often it has been resolved, as a measure of flapping."""
     seen_at: float = 0.0
     """The end time of the last round that detected the finding."""
     is_deleted: bool = False
-    """Whether its queue has lost jobs since, which ends a finding without fixing it."""
+    """Whether the queue has since lost jobs, which clears the finding without fixing the cause."""
     is_cured: bool = False
     """Whether a later round has observed the queue working again."""
     toll: IncidentCounts | None = None
-    """The outcomes of its queue's jobs while it has been open."""
+    """The queue's job outcomes while the finding has been open."""
     has_lapsed: bool = False
-    """Whether it expired with age, without being fixed."""
+    """Whether the finding expired without being fixed."""
     notified_subjects: Mapping[str, int] = field(default_factory=dict, name="told_subjects")
-    """The job names and schedulers already notified, each with its consecutive absent rounds."""
+    """Maps each reported job name or scheduler to the number of consecutive checks it has been
+    absent."""
     new_subjects: tuple[str, ...] = ()
-    """The job names and schedulers that two rounds have confirmed, but no message has named."""
+    """Confirmed job names and schedulers that have not yet appeared in a notification."""
     notified_as: Diagnosis | None = None
-    """The finding as it was last notified, under which its end is notified too."""
+    """The finding as it was last sent. The resolution notice refers to this version."""
     easings: int = 0
-    """How often it has become less urgent without ending."""
+    """Number of times the finding was de-escalated without being resolved."""
 
     @property
     def is_open(self) -> bool:
-        """Whether the last round detected it, or it was notified and is not yet resolved."""
+        """Whether the finding was detected in the last check or has an unresolved alert."""
         return bool(self.consecutive_rounds or self.notified_urgency)
 
     @property
@@ -131,12 +134,12 @@ def advance(
     """Return the tracked findings after a round, and the notices to send.
 
     Args:
-        tracked: The findings before it.
-        round_: The round.
-        findings: Its findings that are not accepted, the worst first.
-        repeat_seconds: Time after which a critical finding is sent again.
-        emptied: The queues that have lost jobs since the round before.
-        commands: Builds the retry commands in resolutions.
+        tracked: The tracked findings before this check.
+        round_: The current check.
+        findings: The findings that are not ignored, most severe first.
+        repeat_seconds: The reminder interval for critical findings.
+        emptied: The queues that have lost jobs since the previous check.
+        commands: Builds the retry commands in resolution notices.
     """
     current = _current(tracked, findings)
     after = {}
@@ -171,7 +174,7 @@ def _log(tracked: Tracked, decision: str) -> None:
 
 
 def _current(tracked: Mapping[str, Tracked], findings: Iterable[Diagnosis]) -> dict[str, Diagnosis]:
-    """Return a round's findings by key. A symptom keeps its key whatever explains it now."""
+    """Index findings by key. A symptom keeps its key even if its cause changes."""
     by_urgency = sorted(tracked.items(), key=lambda item: item[1].notified_urgency)
     keys = {(symptom_of(old.finding), old.finding.place): key for key, old in by_urgency}
     current: dict[str, Diagnosis] = {}
@@ -229,14 +232,14 @@ def _mark_notified(tracked: Tracked, now: float) -> Tracked:
 
 
 def awaits_full_check(tracked: Tracked, round_: Round) -> bool:
-    """Return whether a finding stays open only because rounds check a sample of the keys."""
+    """Return whether a finding is only still open because keys were sampled, not scanned."""
     spots = round_.blind_spots(tracked.finding) - tracked.blind_spots
     is_ending = tracked.notified_urgency and not tracked.consecutive_rounds
     return bool(is_ending and spots and spots <= SAMPLED)
 
 
 def _remark(tracked: Tracked) -> str:
-    """Return the note to send with a finding: it flaps, or has spread."""
+    """Return a note if the finding is flapping or affects new jobs or schedulers."""
     if tracked.ends and not tracked.notified_urgency:
         return FLAPS.format(tracked.hold)
     if tracked.notified_urgency and tracked.new_subjects:
@@ -307,9 +310,9 @@ def _after_detection(before: Tracked | None, finding: Diagnosis, round_: Round) 
 
 
 def _eased(tracked: Tracked) -> Tracked:
-    """Accept that a server problem has become less urgent, so that a relapse is sent.
+    """Lower a server problem's recorded urgency, so that it alerts again if it worsens.
 
-    Memory or connections can run out again without the warning about them ever having ended.
+    Memory or connections can run out again while the earlier warning is still open.
     """
     level = urgency(tracked.finding)
     if tracked.finding.queue or level >= tracked.notified_urgency:
@@ -321,7 +324,7 @@ def _eased(tracked: Tracked) -> Tracked:
 
 
 def _notified_subjects(before: Tracked, finding: Diagnosis) -> dict[str, int]:
-    """Return the subjects that need no new notification, each with its absent rounds."""
+    """Return the subjects already reported, with how many checks each has been absent."""
     if not before.notified_urgency:
         return {}
     subjects = {}
@@ -329,7 +332,7 @@ def _notified_subjects(before: Tracked, finding: Diagnosis) -> dict[str, int]:
         # A flapping subject is notified again only after a long absence.
         if absent < FLAPPING_HOLD:
             subjects[subject] = 0 if subject in finding.subjects else absent + 1
-    # 0.3.0 has sent this alert, but stored other subjects for it.
+    # Alerts sent by version 0.3.0 were stored with different subjects.
     if not before.notified_as and finding.id == "jobs.failing":
         subjects |= dict.fromkeys(finding.subjects, 0)
     return subjects
@@ -386,7 +389,7 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
     if not is_ruled_out:
         _log(tracked, "stays open, because this check could not have detected it")
     elif round_.has_all_keys:
-        # After one check of all keys, rounds that only sample may confirm the end.
+        # After one full key scan, sampled checks are enough to confirm the resolution.
         tracked = replace(tracked, blind_spots=tracked.blind_spots | SAMPLED)
 
     # Some findings can disappear without a fix. If there are jobs to run, wait for their outcome.
@@ -411,7 +414,7 @@ def _after_absence(tracked: Tracked, round_: Round) -> Tracked | None:
 
 
 def _works_again(tracked: Tracked, queue: QueueSamples, round_: Round) -> bool:
-    """Return whether the queue was resumed, or a job was fetched or completed, as is needed."""
+    """Return whether the queue resumed, started or completed a job, as the finding requires."""
     finding = tracked.finding
     history = queue.history or History()
     activity = round_.activity.get(finding.place, QueueActivity())

@@ -1,4 +1,4 @@
-"""Reports lost visibility, such as revoked permissions, and replicas or archivers that left."""
+"""Reports what can no longer be monitored, and disconnected replicas or backup processes."""
 
 from collections.abc import Iterator, Mapping
 
@@ -31,40 +31,42 @@ CHECKS = "checks"
 """The id that groups all server checks which used to pass and can no longer be run."""
 
 REFUSING_COMMANDS = STOPS_WRITES | {"clients", "quota"}
-"""Findings of a server that refuses commands. The resulting blind spots are not reported."""
+"""Findings that mean the server rejects commands. Checks that this blocks are not reported."""
 
 REPLICA_LOST, ARCHIVER_LOST = "replica.lost", "archiver.lost"
 
 STEADY_ROUNDS = 3
-"""Consecutive rounds after which a new replica or archiver is expected to stay connected."""
+"""Consecutive checks after which a new replica or backup process is expected to stay."""
 
 MISSED_SECONDS = 86_400
 """Time after which a missing replica or archiver is assumed to be removed on purpose."""
 
 
 class Followers(Struct, frozen=True):
-    """How many replicas, or archivers, a server is expected to have."""
+    """The number of replicas or backup processes that should be connected to a server."""
 
     expected: int = 0
     rounds_above: int = 0
-    """Consecutive rounds in which more than `expected` were connected."""
+    """The number of consecutive checks in which more than `expected` were connected."""
     missed_since: float | None = None
 
 
 class Visibility(Struct, frozen=True):
-    """What earlier rounds could read, and which replicas and archivers they found."""
+    """The subjects, replicas and backup processes that earlier checks have observed."""
 
     visible: frozenset[str] = frozenset()
-    """The ids of the subjects that were seen and of the checks that passed, in any round."""
+    """The IDs of all subjects that were ever readable and all checks that ever passed."""
     lost: frozenset[str] = frozenset()
-    """The ids of this module's findings in the last round that reached the server."""
+    """The finding IDs that this module reported when the server was last reachable."""
     followers: Mapping[str, Followers] = {}
 
 
 def compare(
     before: Visibility, round_: Round, commands: Commands, *, has_store: bool
 ) -> tuple[Visibility, list[Diagnosis], Round]:
-    """Return the next sight, findings on what is no longer seen, and the round with their lapses.
+    """Compare this check with earlier ones, and report what can no longer be monitored.
+
+    Returns the updated state, the findings, and `round_` with expired findings marked.
 
     `has_store` says whether a backup store is configured, which doctor then checks itself.
     """
@@ -81,7 +83,7 @@ def compare(
     # A configured backup must be readable, even if this watcher has never read it.
     expected = before.visible | {"archive"} if has_store else before.visible
     findings = [*_hidden(expected, round_, commands, reported)]
-    # Doctor knows more about a replica under sentinels, and about a backup whose store it reads.
+    # Doctor gives better findings for replicas managed by Sentinel and for a backup it can read.
     if not any(master.has_sentinels for master in round_.masters):
         findings += _missed(REPLICA_LOST, followers, round_, commands)
     if not has_store:

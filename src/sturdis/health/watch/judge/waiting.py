@@ -31,7 +31,7 @@ logger = Logger(__name__)
 BACKLOG = "queue.backlog"
 
 DEPLOYMENT_SECONDS = 150
-"""How long workers may be away before their absence is more than a deployment."""
+"""How long workers may be disconnected during a deployment without raising an alert."""
 
 STARTUP_SECONDS = 2
 
@@ -40,18 +40,18 @@ LONG_LIMIT_SECONDS = HOUR
 
 UNUSUAL = {"jobs.overlong", "jobs.starved"}
 ONLY_SLOW = ids_with(Trait.ONLY_DELAYS) | UNUSUAL
-"""Doctor's findings that explain a wait, but that healthy queues have too."""
+"""Doctor findings that can explain a long wait but also occur in healthy queues."""
 
 MANY_JOBS = 8
-"""The waiting jobs from which a backlog is judged sooner."""
+"""A backlog of at least this many jobs raises an alert sooner."""
 
 FALLEN = 0.7
 """Throughput has fallen if it is below this share of what it was before the backlog."""
 
 TRICKLE = 0.1
-"""The same share for a queue that has a rate limit."""
+"""The minimum fraction of its usual throughput expected from a rate-limited queue."""
 
-# The wait that is too long in each state of a backlog, in multiples of `late_seconds`.
+# The alert threshold for each backlog state, as a multiple of `late_seconds`.
 STANDING = 0.5
 STANDING_WITH_FEW = 6
 GROWING = 2
@@ -69,7 +69,7 @@ SLOW_FIX = (
 def judge(
     context: QueueContext, from_doctor: Sequence[Diagnosis], *, is_failing: bool
 ) -> Diagnosis | None:
-    """Return the finding if jobs wait too long. Doctor's findings on waits explain it.
+    """Return a finding if jobs wait too long, using doctor's findings to explain why.
 
     Args:
         context: The queue.
@@ -105,7 +105,7 @@ def judge(
 
 
 def _still_slow(context: QueueContext) -> Diagnosis | None:
-    """Keep the alert on a backlog open while its jobs stay slow, or each batch would raise one."""
+    """Keep a backlog alert open while jobs stay slow, to avoid a new alert for every batch."""
     notified = context.notified.get(WAITING)
     if notified is None or notified.id != BACKLOG:
         return None
@@ -138,10 +138,10 @@ def has_started_up(worker: Client) -> bool:
 
 
 def _note_service(context: QueueContext, *, has_stop: bool) -> None:
-    """Record whether workers serve the queue in this round."""
+    """Record whether workers are processing the queue in this check."""
     record = context.record
     if has_stop or context.is_server_stopped or context.queue.after.is_paused:
-        # What piles up now says nothing about the speed of the workers.
+        # A backlog that builds up during an outage does not indicate slow workers.
         if record.waits.backlog:
             record.waits.backlog.explain(context.now)
         return
@@ -161,7 +161,7 @@ def _outlasts_deployment(context: QueueContext, stop: Diagnosis) -> bool:
     if context.now - context.record.last_served < DEPLOYMENT_SECONDS:
         return False
 
-    # If its workers were never seen, only the age of the next job shows how long they are away.
+    # If no worker was ever seen, estimate the length of the outage from the age of the next job.
     waiting_since = stop.since or 0
     if added_ms := context.queue.after.added_ms:
         waiting_since = added_ms / 1000
@@ -185,7 +185,7 @@ def _needs_alert(
 def _why_late(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> str | None:
-    """Return why a backlog is a problem, for the debug log; None if it is not."""
+    """Return the reason to alert on a backlog (for the debug log), or None if it is fine."""
     waits = context.record.waits
     late = context.late_seconds
     has_many_jobs = context.queue.after.waiting >= MANY_JOBS
@@ -228,7 +228,7 @@ def _why_late(
 def _why_limit_is_too_low(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> str | None:
-    """Return why a rate limit is a problem; None if it may be doing what it is meant to do."""
+    """Return why a rate limit is too low, or None if it may be working as intended."""
     waits = context.record.waits
     is_blocked = any(cause.id == "queue.limited" for cause in from_doctor)
     if is_blocked and (context.queue.standstill.limited or 0) > LONG_LIMIT_SECONDS:
@@ -246,7 +246,7 @@ def _why_limit_is_too_low(
 def _with_cause(
     context: QueueContext, backlog: Backlog, from_doctor: Sequence[Diagnosis]
 ) -> Diagnosis:
-    """Return the finding on a backlog, with the most specific explanation that is known."""
+    """Return a backlog finding with the most specific explanation available."""
     finding = _backlog(context, backlog)
     for cause in from_doctor:
         if cause.id != BACKLOG:
@@ -271,7 +271,7 @@ def _note_unusual(context: QueueContext, from_doctor: Sequence[Diagnosis]) -> No
 
 
 def _note_slowdown(context: QueueContext) -> None:
-    """Note jobs that have become much slower for the digest, while they hold up no others."""
+    """Add a digest entry for jobs that have become much slower without causing an alert."""
     slower = [
         _slowdown(name, runs, runs.duration)
         for name, runs in context.record.names.items()

@@ -1,4 +1,4 @@
-"""Sends messages and heartbeats. The URLs are secrets, so no name or error contains one."""
+"""Sends messages and heartbeats. URLs are secret, so they never appear in logs or errors."""
 
 import base64
 import hashlib
@@ -45,26 +45,26 @@ RESERVED_CHARACTERS = 30
 """Characters of each post that are reserved for Apprise's additions and for escaping."""
 
 SINGLE_POSTS = {"NotifyNtfy": 4_096, "NotifyWorkflows": 12_000}
-"""The bytes of a post, where Apprise assumes more than ntfy takes, or far less than Teams."""
+"""Overrides for Apprise's size limits, which are too high for ntfy and too low for Teams."""
 
 PRIORITIES = {
     "NotifyNtfy": ("low", "default", "high", "max"),
     "NotifyGotify": (3, 5, 8, 10),
     "NotifyPushover": (-1, 0, 0, 1),
 }
-"""For the services that have priorities, the value of each `Priority`."""
+"""The service-specific value of each `Priority`, for services that support priorities."""
 
 MARKDOWN_SERVICES = frozenset(
     {"NotifyDiscord", "NotifyGoogleChat", "NotifyMattermost", "NotifySlack", "NotifyWorkflows"}
 )
 
 IGNORED_PING = re.compile(rb"OK \([a-z ]{1,30}\)")
-"""How Healthchecks answers, with status 200, a ping that it has not recorded: `OK (not found)`."""
+"""Matches the HTTP 200 reply from Healthchecks to an ignored ping, such as `OK (not found)`."""
 
 RATE_LIMITED_PING = b"OK (rate limited)"
 
 PING_SECONDS = 15.0
-"""The least time between two pings to Healthchecks, which records at most five a minute."""
+"""The minimum time between pings to Healthchecks, which records at most five a minute."""
 
 APPRISE_HOSTS = re.compile(
     r"(?:.+\.)?(?:hooks\.slack(?:-gov)?\.com|discord(?:app)?\.com|ntfy\.sh|chat\.googleapis\.com"
@@ -102,7 +102,7 @@ class Destination:
         self._service = _apprise_service(url, name)
 
     def send(self, message: Message, incident: str = "") -> str:
-        """Send a message. Return why that failed, or an empty string.
+        """Send a message. Return the failure reason, or an empty string on success.
 
         For a pager, `incident` is the deduplication key.
         """
@@ -140,7 +140,7 @@ class Destination:
         return ""
 
     def resolve(self, incident: str) -> str:
-        """Resolve a pager incident by its key. Return why that failed, or an empty string."""
+        """Resolve a pager incident. Return the failure reason, or an empty string on success."""
         return _failure(self.for_incident(incident, "resolve").notify(RESOLVED))
 
     def for_incident(self, key: str, action: str) -> "Apprise":
@@ -150,7 +150,7 @@ class Destination:
 
 
 def _markup(plugin: Any, options: Mapping[str, list[str]]) -> tuple[Callable[[str], str], str]:
-    """Return the function that formats plain text for a service, and Apprise's name for that."""
+    """Return the text renderer for a service, and the matching Apprise body format."""
     kind = type(plugin).__name__
     if options.get("format", ["markdown" if kind in MARKDOWN_SERVICES else ""]) != ["markdown"]:
         return str, "text"
@@ -166,7 +166,7 @@ def _apprise_service(url: str, name: str) -> "Apprise":
     service = apprise.Apprise(asset=apprise.AppriseAsset(app_id="Sturdis"))
     if not service.add([common_service(url, service.asset) or url]):
         raise _invalid(name, "it is neither a webhook URL nor a URL that Apprise supports")
-    # By default a long text is sent as it is, and Discord would refuse it in every round.
+    # By default long messages are not split, so Discord would reject them on every retry.
     service[0].overflow_mode = apprise.OverflowMode.SPLIT
     if type(service[0]).__name__ == "NotifySlack":
         add_previews(service[0])
@@ -191,14 +191,14 @@ def _failure(result: "AppriseResult") -> str:
 
 
 def _level(message: Message) -> str:
-    """Return Apprise's type of a message, from which services take a colour or an urgency."""
+    """Return the Apprise notification type, which services map to a color or urgency."""
     if message.groups[0][0].ending == RESOLVED and message.priority is Priority.LOW:
         return "success"
     return {Priority.URGENT: "failure", Priority.HIGH: "warning"}.get(message.priority, "info")
 
 
 class Webhook:
-    """An http(s) URL; arguments and errors as for `Destination`."""
+    """An HTTP(S) webhook, with the same arguments and errors as `Destination`."""
 
     def __init__(self, url: str, name: str) -> None:
         try:
@@ -213,9 +213,9 @@ class Webhook:
             )
         self.host = parts.hostname
         self.next_beat = 0.0
-        """When the monitor will record another ping, by the monotonic clock."""
+        """The earliest time for the next ping, on the monotonic clock."""
         self.is_rate_limited = False
-        """Whether the monitor dropped the last ping because it has had too many."""
+        """Whether the monitor dropped the last ping because of its rate limit."""
         login, _at, host_and_port = parts.netloc.rpartition("@")
         self._url = parts._replace(netloc=host_and_port).geturl()
         self._headers = {"User-Agent": "sturdis", "Content-Type": "application/json"}
@@ -225,7 +225,7 @@ class Webhook:
             )
 
     def post(self, body: bytes) -> str:
-        """POST a JSON body. Return why that failed, or an empty string."""
+        """POST a JSON body. Return the failure reason, or an empty string on success."""
         return self._call(body)
 
     def beat(self) -> str:
@@ -243,7 +243,7 @@ class Webhook:
         return f'the monitor did not record the ping: "{ignored[0].decode()}"' if ignored else ""
 
     def _call(self, body: bytes | None) -> str:
-        # Without a handler for redirects, which would turn the POST into a GET without the body.
+        # Omit the redirect handler, which would turn the POST into a GET without the body.
         opener = urllib.request.OpenerDirector()
         opener.add_handler(urllib.request.ProxyHandler({} if self.host in LOOPBACK else None))
         opener.add_handler(urllib.request.HTTPHandler())

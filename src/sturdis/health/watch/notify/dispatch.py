@@ -1,4 +1,4 @@
-"""Delivers each round's notices through a persistent outbox, and sends the heartbeat.
+"""Delivers notifications through a persistent outbox, and sends the heartbeat.
 
 A notice reports an event, or that a finding has begun, persists or has ended. A silence is a period
 in which the user has suspended notifications.
@@ -29,7 +29,7 @@ MAX_UNDELIVERED = 5_000
 """Maximum notices queued for one destination, or during a silence. The oldest are dropped."""
 
 SETTLING_ROUNDS = 5
-"""Complete rounds after which a new watcher resolves the pager incidents it has not confirmed."""
+"""The number of full checks before a new watcher resolves unconfirmed pager incidents."""
 
 MAX_RESOLVES_PER_ROUND = 60
 """Keeps the requests that resolve incidents well within a pager's rate limit."""
@@ -40,17 +40,17 @@ class Deployment(Struct, frozen=True):
 
     name: str = ""
     page: str = ""
-    """The external URL of the page of `watch`."""
+    """The external URL of the dashboard."""
     board: str = ""
     """The URL of the team's bull-board."""
 
     def message(self, target: str, notices: Sequence[Notice]) -> Message:
-        """Return a message of these notices, with this deployment's name and link."""
+        """Build a message from notices, adding this deployment's name and link."""
         return Message(target, notices, self.name, self.page)
 
 
 class Dispatcher:
-    """Delivers notices, and keeps in the state what is not delivered yet.
+    """Delivers notices, and persists undelivered ones for a later retry.
 
     Args:
         destinations: Where messages go.
@@ -95,7 +95,7 @@ class Dispatcher:
         return [finding] if self._heartbeat and finding.seen else []
 
     def enqueue(self, notices: Sequence[Notice], round_: Round) -> Sequence[Notice]:
-        """Queue a round's notices and save the state. Return those that no silence holds back."""
+        """Queue notices, save the state, and return the notices that are not silenced."""
         state = self._state
         self.silenced_until = silence.requested(self._folder.path, round_.at)
         if self.silenced_until:
@@ -128,7 +128,7 @@ class Dispatcher:
                 opened.setdefault(incident, self._key(incident))
 
     def _key(self, incident: str) -> str:
-        """Return the pager's key of an incident: the same for every watcher of a server."""
+        """Return an incident's deduplication key, which all watchers of a server share."""
         return fingerprint(f"{self._state.target} {self._deployment.name} {incident}")
 
     def deliver(self) -> bool:

@@ -18,10 +18,10 @@ SERVER_PARTS = ("archive", "memory", "persistence", UNREACHABLE, "other")
 """The id prefixes by which server-wide findings are grouped into incidents."""
 
 LEVELS = range(len(RANKS) + 1, 2 * len(RANKS) + 1)
-"""The values of `urgency` for current problems. Standing risks are lower."""
+"""The urgency levels of current problems. Configuration warnings rank lower."""
 
 _FORMER = "finding"
-"""The name prefix of incidents from an earlier release, which opened one per finding id."""
+"""The name prefix of incidents from earlier versions, which opened one per finding ID."""
 
 
 def _incident(finding: Diagnosis, level: int) -> str:
@@ -54,12 +54,12 @@ def holding(findings: Iterable[Tracked]) -> set[str]:
 
 
 def possible(queues: Iterable[str]) -> list[str]:
-    """Return every incident, except those of events, that a server with these queues can have."""
+    """List all possible incident names for a server with these queues, excluding events."""
     places = [*(f"server {part}" for part in SERVER_PARTS), *(f"queue {name}" for name in queues)]
     return [RISKS, *(f"{place} {level}" for place in places for level in LEVELS)]
 
 
 def of_earlier_release(target: str, findings: Iterable[Tracked]) -> Mapping[str, str]:
-    """Return the keys of incidents left open by an earlier release, which did not store them."""
+    """Rebuild the keys of incidents opened by an earlier version that did not store them."""
     ids = {tracked.finding.id for tracked in findings if tracked.notified_urgency in LEVELS}
     return {f"{_FORMER} {name}": fingerprint(f"{target} {name} 0") for name in ids}

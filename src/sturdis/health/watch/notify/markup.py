@@ -10,14 +10,14 @@ _MENTION = re.compile(
     r"@(?=(?:everyone|here|channel|all|room)\b)|<(?=[!@#]|/?at>|users/|https?:)|\](?=\()",
     re.IGNORECASE,
 )
-"""The first character of a mention or a disguised link in Slack, Discord, Teams and their like."""
+"""Matches the start of a mention or a masked link in Slack, Discord, Teams and similar apps."""
 
 _CODE_OR_WORD = re.compile(r"`[^`\n]+`|\S+")
 _STYLING = re.compile(r"[*~|\\<>`]|\b_|_\b|^#|\]\(")
 
 
 def markdown(text: str) -> str:
-    """Return text as Markdown, in which commands are code and names are not styled."""
+    """Render text as Markdown, formatting commands as code and escaping markup in names."""
     parts = []
     for prose, command in split_commands(text):
         parts.append(_CODE_OR_WORD.sub(_literal, re.sub(" {3,}", " ", prose)))
@@ -30,7 +30,7 @@ def markdown(text: str) -> str:
 
 
 def adaptive_card(text: str) -> str:
-    """Return text as the Markdown of Teams, which has no code style and joins adjacent lines."""
+    """Render text as Teams Markdown, which has no code style and joins adjacent lines."""
     escaped = re.sub(r"[*~\\`]|\b_|_\b|^[#>-]", r"\\\g<0>", text, flags=re.MULTILINE)
     return re.sub(r"\n+| {4}|$", "\n\n", escaped)
 
@@ -64,7 +64,7 @@ def split_posts(text: str, limit: int, render: Callable[[str], str]) -> list[str
         if fits(line):
             lines.append(line)
         elif any(command for _prose, command in split_commands(line)):
-            # A part of a command would lack some filters, and so change more jobs.
+            # A truncated command could lose some filters and affect more jobs than intended.
             lines.append("This command is too long for a post. See the watcher's output.")
         else:
             lines += textwrap.wrap(line, max(1, limit // 4))  # leaves room for any escaping

@@ -26,7 +26,7 @@ from sturdis.model.report import Severity
 from sturdis.text.units import listed, shortened, visible
 
 PHONE_LENGTH = 1000
-"""The length beyond which a message leaves out the causes for all but its first item."""
+"""Messages longer than this include possible causes only for their first item."""
 
 TITLE_LENGTH = 200
 
@@ -34,20 +34,20 @@ SHORTENED = "This message was shortened. The watcher's output has the full text.
 
 
 class Priority(IntEnum):
-    """How loudly a service should announce a message."""
+    """The notification priority of a message."""
 
     LOW, NORMAL, HIGH, URGENT = range(4)
 
 
 class Message(Struct, frozen=True, dict=True):
-    """All notices for a destination at one moment."""
+    """A batch of notices that are sent to a destination together."""
 
     target: str
     notices: Sequence[Notice]
     name: str = ""
     """The deployment's display name; if empty, the target is shown."""
     page: str = ""
-    """The URL of the page of `watch`; empty if there is none."""
+    """The dashboard URL, or an empty string if there is none."""
 
     @cached_property
     def groups(self) -> list[Group]:
@@ -77,7 +77,7 @@ class Message(Struct, frozen=True, dict=True):
 
     @property
     def link(self) -> str:
-        """The page's URL, for one queue if all notices concern it; empty without a page."""
+        """The dashboard URL, if any, filtered by queue if all notices are about one queue."""
         places = {notice.finding.place for notice in self.notices}
         if not self.page or len(places) > 1 or "" in places:
             return self.page
@@ -106,8 +106,8 @@ class Message(Struct, frozen=True, dict=True):
     def summary(self, limit: float = inf) -> str:
         """Return the short body of the message, without its title and link.
 
-        Every item keeps its facts and its steps, unless that exceeds `limit`, which is a
-        service's limit in bytes. The commands that bring jobs back are the last advice to go.
+        Every item keeps its facts and advice unless the result exceeds `limit`, the service's size
+        limit in bytes. Commands that restore or retry jobs are the last advice to be dropped.
         """
         details = [Detail.CAUSES] * len(self.groups)
         sizes = [_size(paragraph(group, Detail.CAUSES) + "\n") for group in self.groups]
@@ -154,7 +154,7 @@ class Message(Struct, frozen=True, dict=True):
 
 
 def _size(text: str) -> int:
-    """Return the bytes that a paragraph takes in JSON, which is the most that a service counts."""
+    """Return the JSON-encoded size of text in bytes, an upper bound for every service."""
     return len(json.dumps(inert(visible(text))))
 
 

@@ -1,4 +1,4 @@
-"""Words one item of a message: what happened, how many jobs it affects, and what to do."""
+"""Formats one item of a message: what happened, how many jobs it affects, and what to do."""
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
@@ -12,13 +12,13 @@ from sturdis.text.pasteable import COMMAND_INDENT, advice_lines, advice_steps, w
 from sturdis.text.units import capitalized, counted, lasting, listed, shortened
 
 PROSE_LENGTH = 220
-"""Maximum characters of the evidence for one queue, if a service has no room for all of it."""
+"""Maximum characters of evidence per queue when a message has to be shortened."""
 
 QUEUES_NAMED = 3
 """Maximum number of queues that a headline names."""
 
 QUEUES_SHOWN = 10
-"""Maximum number of queues under one headline whose facts and commands a message has."""
+"""Maximum number of queues that are shown in detail under one headline."""
 
 Group = Sequence[Notice]
 """Notices that differ only in their queue."""
@@ -34,7 +34,7 @@ class Detail(IntEnum):
     ALL_STEPS = 4
     CAUSES = 5
     FULL = 6
-    """With the less likely causes and exact times, for the watcher's own output."""
+    """Adds the less likely causes and exact times. Used for the watcher's own output."""
 
 
 def brings_jobs_back(notice: Notice) -> bool:
@@ -116,7 +116,7 @@ def _advice(group: Group, detail: Detail) -> Iterator[str]:
         if detail < Detail.ALL_STEPS and not notice.lost_jobs and MAY_EMPTY not in remedy:
             remedy = "".join(advice_steps(remedy)[:1])
         remedies.append(remedy)
-    # The steps that losses share, such as a warning, follow all the restore commands.
+    # Steps common to several losses, such as a warning, come after all restore commands.
     if group[0].kind == "event":
         remedies = [*without_repeats(remedies)]
     if advice := merged(remedies):

@@ -26,7 +26,7 @@ PLUGINS = {
 _DISCORD_WEBHOOK = re.compile(
     r"https?://(?:(?:ptb|canary)\.)?discord(?:app)?\.com/api(?:/v\d+)?/webhooks/", re.IGNORECASE
 )
-"""The start of a webhook URL, also as Discord's beta clients show it."""
+"""Matches the prefix of a Discord webhook URL, including URLs from the beta clients."""
 
 
 def normalize_discord_url(url: str) -> str:
@@ -60,7 +60,7 @@ def common_service(url: str, asset: "AppriseAsset") -> "NotifyBase | None":
 
 
 def add_previews(slack: Any) -> None:
-    """Give each post the `fallback` that Slack shows in a notification, and Apprise leaves out.
+    """Add the `fallback` text for Slack notification previews, which Apprise omits.
 
     This wraps a private method. If a version of Apprise changes it, posts go out without previews.
     """
@@ -82,7 +82,7 @@ def add_previews(slack: Any) -> None:
 def set_body_limit(plugin: Any, limit: int) -> int:
     """Set the length at which a plugin splits a message, and return the length that fits one post.
 
-    Some plugins compute `body_maxlen` in a read-only property, and any other may come to do so.
+    Some plugins define `body_maxlen` as a read-only property, and others may do so in the future.
     """
     with contextlib.suppress(AttributeError):
         plugin.body_maxlen = limit

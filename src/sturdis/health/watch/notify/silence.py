@@ -11,7 +11,7 @@ from sturdis.health.watch.notices import Kind, Notice, is_problem
 from sturdis.model import formats
 
 FILE = "silence.json"
-"""The file in the state folder. It is apart from `state.json`, as another process writes it."""
+"""Stored in the state directory, separately from `state.json` as another process writes it."""
 
 
 class _Silence(Struct):
@@ -20,7 +20,7 @@ class _Silence(Struct):
 
 
 def request(folder: Path, until: float) -> None:
-    """Ask the watcher of a state folder to send nothing until a Unix time.
+    """Silence the watcher that uses this state directory until the given Unix time.
 
     Raises:
         DataError: `data.not_writable`.

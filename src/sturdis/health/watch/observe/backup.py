@@ -29,7 +29,7 @@ MAX_UNDO_COMMANDS = 3
 """Maximum number of undo commands that a message lists for one event."""
 
 ACCIDENTS_SECONDS = 7 * 86_400
-"""How far back the page lists mass deletions from the archive."""
+"""How far back the dashboard lists bulk deletions found in the backup."""
 
 START_ARCHIVER = (
     "first start the backup process and let it catch up. It has stopped, so the backup may not "
@@ -48,7 +48,7 @@ class Accident(Struct, frozen=True):
 
 
 class ArchiveView(Struct, frozen=True):
-    """A summary of an archive at one moment, for the page and the metrics."""
+    """A point-in-time summary of a backup, for the dashboard and the metrics."""
 
     address: str
     at: float
@@ -100,7 +100,7 @@ def _restore(advice: Advice, queues: Sequence[Queue], *to: str) -> str:
 
 
 def expected(advice: Advice, key_files: Sequence[str]) -> Expectations:
-    """Return what the archiver was told about drains; nothing if the store cannot be read."""
+    """Return the backup process's rules for expected drains, or no rules on a read error."""
     with suppress(SturdisError):  # doctor reports that
         return lease.expected(open_backup(advice.store, key_files).store)
     return Expectations()
@@ -112,7 +112,7 @@ def with_undo(
     key_files: Sequence[str],
     findings: Sequence[Diagnosis],
 ) -> list[Diagnosis]:
-    """Return the findings of events, each with the command that restores what it lost.
+    """Return each event's finding, with the commands to restore any lost jobs.
 
     Doctor's `findings` of the same round show whether the archiver is stopped.
     """
@@ -141,7 +141,7 @@ def with_undo(
 
 
 def _undo_lines(event: Event, deleted: Deletions, advice: Advice, since: float) -> Iterator[str]:
-    """Yield a command for each deletion that may have taken the lost jobs, the likeliest first."""
+    """Yield a restore command for each deletion that may explain the loss, likeliest first."""
     candidates = [deletion for deletion in deleted.events if _may_hit(deletion, event.lost)]
     last_round = layout.shown_time(int(1000 * since))
     whole_server = replace(advice, target=address.covering(advice.target))

@@ -1,4 +1,4 @@
-"""Reads the events and schedulers of one master's queues into each queue's tally."""
+"""Reads job events and schedulers from one master, and updates each queue's statistics."""
 
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -34,11 +34,11 @@ MAX_JOBS = 10_000
 """Maximum number of unfinished jobs per master that are tracked in memory: about 2 MB."""
 
 PAST_EVENTS, MIN_PAST_EVENTS, ALL_PAST_EVENTS = 1_000, 10, 10_000
-"""Past events to read for newly discovered queues: most and least per queue, and in total."""
+"""Limits on past events read for new queues: per-queue maximum and minimum, and total."""
 
 
 class Feed:
-    """Follows the queues of one master. During a round it uses that round's connection.
+    """Follows the job events on one master, reusing the check's connection during a check.
 
     Args:
         is_node: Whether the master is one of a Redis Cluster.
@@ -49,7 +49,7 @@ class Feed:
         self.clock_offset = 0.0
         """Seconds that the server's clock is ahead of ours."""
         self.address: Address | None = None
-        """The address to poll between rounds; None disables polling."""
+        """The address to poll between checks, or None to disable polling."""
         self.refusal = ""
         """The server's error if it refused the last read; otherwise empty."""
         self.seconds_to_overflow = float("inf")
@@ -141,7 +141,7 @@ class Feed:
         tally.see_schedulers(self.now, due_ms, schedulers, is_all=len(words) < 2 * MAX_SCHEDULERS)
 
     def read(self, link: Link) -> None:
-        """Count all new events. A refusal is kept in `refusal`.
+        """Count all new events. If the server rejects the read, store the error in `refusal`.
 
         Raises:
             TargetError: The server does not answer.

@@ -1,4 +1,4 @@
-"""Extracts the values for metrics from a round, whose full samples are too large to keep."""
+"""Extracts metric values from a check, whose full samples are too large to keep."""
 
 from collections.abc import Mapping, Sequence
 
@@ -62,7 +62,7 @@ def _is_on_time(round_: Round, queue: QueueSamples) -> bool:
 
 
 def _cases(check: KeyCheck, finding: str) -> dict[Queue, int]:
-    """Count a finding's occurrences in each queue that has some, or was examined for them."""
+    """Count a finding's occurrences per queue, with 0 for queues that passed the check."""
     problems: dict[Queue, list[Problem]] = {queue: [] for queue in check.examined}
     for problem in check.problems:
         if FINDING_IDS.get(problem.kind) == finding:

@@ -42,7 +42,7 @@ MAX_ABSENT_QUEUES = 200
 NEED_A_SURVEY = ids_with(Trait.NEEDS_ALL_QUEUES)
 
 NEED_NO_SAMPLES = frozenset({"archive", *(check.id for check in CHECKS)})
-"""The findings that every round can detect, whichever queues it samples."""
+"""The findings that every check can detect, regardless of which queues it samples."""
 
 
 class Stored(Struct):
@@ -86,7 +86,7 @@ class Observer(AbstractContextManager["Observer"]):
         self._open: list[Tracked] = []
         self._round, self._last_survey, self._began = 0, -sampling.TURN_ROUNDS, 0.0
         self._has_checked_names = False
-        self._lock = threading.Lock()  # the masters of a Redis Cluster are sampled side by side
+        self._lock = threading.Lock()  # Redis Cluster masters are sampled concurrently
         for warning in expectations.unknown_keys():
             warn(warning)
 
@@ -174,7 +174,7 @@ class Observer(AbstractContextManager["Observer"]):
             feed.read(link)
 
     def wait(self, stop: threading.Event, until: float) -> None:
-        """Follow the events until a time of the monotonic clock, or until `stop` is set."""
+        """Poll for events until the monotonic deadline `until`, or until `stop` is set."""
         last_read = time.monotonic()
         while not stop.is_set() and (remaining := until - time.monotonic()) > 0:
             feeds = [feed for feed in self._feeds.values() if feed.address]

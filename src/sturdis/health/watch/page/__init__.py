@@ -1,1 +1,1 @@
-"""The page of `watch` and of `doctor --html`, and the metrics beside it."""
+"""The dashboard for `watch` and `doctor --html`, and the Prometheus metrics."""

@@ -10,7 +10,7 @@ from sturdis.health.watch.page.scales import COUNT, Scale
 from sturdis.text import pages
 
 WIDTH = 1000
-"""Units of the time axis."""
+"""The width of the time axis in SVG units."""
 
 TICKS = {HOUR: 900, DAY: 6 * HOUR, WEEK: DAY}
 """Seconds between the labels of each span."""
@@ -39,7 +39,7 @@ class Axis(NamedTuple):
     now: float
     span: int
     every: float
-    """Seconds between rounds."""
+    """Seconds between checks."""
 
     def x(self, at: float) -> float:
         """Return the coordinate of a time."""

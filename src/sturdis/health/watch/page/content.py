@@ -267,7 +267,7 @@ class _Page:
         period = f"<small>counted since {when(since)}</small>" if since else ""
         if table := jobs.names(activity, self._link, max_rows):
             yield section("jobs", "Jobs by name", table, period)
-        # Judge lateness as of the last check, since nothing newer is known.
+        # Measure lateness at the time of the last check, since there is no newer data.
         if table := jobs.schedulers(
             activity, self._link, max_rows, self._view.at or self._axis.now
         ):

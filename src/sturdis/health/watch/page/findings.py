@@ -1,4 +1,4 @@
-"""The dashboard's rows that expand: findings, events and the backup, with their commands."""
+"""Renders the dashboard's expandable rows for findings, events and the backup."""
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -29,7 +29,7 @@ Note = Callable[[Diagnosis], str]
 
 
 def advice(do: str) -> str:
-    """Return advice as markup, in which one click selects a command."""
+    """Render advice as HTML, with commands that can be selected with one click."""
     return "\n".join(map(_advice_line, do.split("\n")))
 
 
@@ -55,7 +55,7 @@ def _command(command: str) -> str:
 def problems(findings: Sequence[Diagnosis], note: Note, limit: int | None) -> Iterator[str]:
     """Yield the rows of current problems, which are given worst first."""
     groups = _grouped(findings)
-    # A server problem has no row in the queue table, so the worst one leads unless it is minor.
+    # Server problems are not in the queue table, so list the worst one first unless it is minor.
     major = (group for group in groups if group[0].severity is not Severity.MINOR)
     server_problem = next((group for group in major if not group[0].place), None)
     groups.sort(key=lambda group: group is not server_problem)

@@ -1,4 +1,4 @@
-"""The tables of the page: job names and schedulers, problems first."""
+"""Renders the dashboard's job name and scheduler tables, with problems listed first."""
 
 from collections.abc import Iterator, Mapping, Sequence
 

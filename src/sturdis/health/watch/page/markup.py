@@ -27,7 +27,7 @@ def tag(rank: str, label: str) -> str:
 
 
 def section(name: str, title: str, body: Iterable[str], controls: str = "") -> str:
-    """Return a card with the id `name`; empty if `body` is."""
+    """Render a card with the ID `name`, or return an empty string if `body` is empty."""
     content = "".join(body)
     if not content:
         return ""

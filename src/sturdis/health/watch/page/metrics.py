@@ -1,4 +1,4 @@
-"""The metrics of a watcher. They come from its last round, so a scrape costs the server nothing."""
+"""Prometheus metrics for `watch`. They come from the last check, so scrapes never hit Redis."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -82,7 +82,7 @@ def _of_queues(view: View, history: History, at: float) -> Iterator[Sample]:
     served = busiest[: exporter.MOST_QUEUES]
     try:
         finished = history.finished(at - RECENT_SECONDS)
-    except OutputError:  # the watcher warns of it
+    except OutputError:  # the watcher already logs a warning for this
         finished = {}
     for snapshot in sorted(served, key=lambda snapshot: snapshot.queue.base):
         name, labels = str(snapshot.queue), (snapshot.queue.prefix, snapshot.queue.name)

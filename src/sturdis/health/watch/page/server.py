@@ -1,4 +1,4 @@
-"""Serves the page and the metrics of a watcher."""
+"""Serves the dashboard and the metrics over HTTP."""
 
 import base64
 import hmac
@@ -91,7 +91,7 @@ class _Server(MetricsServer):
     def __init__(self, listener: socket.socket, watcher: Watcher, password: str | None) -> None:
         super().__init__(listener, lambda: metrics.samples(watcher.view, watcher.history))
         self._watcher, self._password = watcher, password
-        # One thread renders all answers, since each thread would keep the memory that it has used.
+        # Render all responses on one thread, since every thread holds on to the memory it has used.
         self._renderer = ThreadPoolExecutor(1)
 
     def server_close(self) -> None:
@@ -109,7 +109,7 @@ class _Server(MetricsServer):
         return None
 
     def respond(self, path: str, query: str, /) -> Response:
-        if path in self.open_paths:  # anybody may ask, so the answer has no data
+        if path in self.open_paths:  # unauthenticated, so the response has no data
             is_stuck = is_stale(self._watcher.view, time.time())
             status = HTTPStatus.SERVICE_UNAVAILABLE if is_stuck else HTTPStatus.OK
             return Response(status, f"{status.phrase}\n".encode())

@@ -1,4 +1,4 @@
-"""`doctor --html`: the page of one examination."""
+"""Renders a single doctor run as a static page, for `doctor --html`."""
 
 import time
 from collections.abc import Callable
@@ -24,7 +24,7 @@ def examined(
     spec: Spec | None,
     store: str | None,
 ) -> tuple[Diagnoses, str]:
-    """Run doctor without the error texts of jobs; return its result, and that as a page.
+    """Run doctor without job error messages, and return its result and the HTML page.
 
     The page has charts if `watch` keeps a history of the target in its default folder.
 
@@ -39,7 +39,7 @@ def examined(
         diagnoses = examine(routine=routine)
     round_ = Round(began, time.time(), diagnoses, masters)
     archive, history = None, None
-    with suppress(SturdisError, OSError):  # the findings are of use without the rest
+    with suppress(SturdisError, OSError):  # the findings are useful on their own
         if target := pinned(request, spec) if request else None:
             if store := store or target.archive:
                 archive = backup.view(target.advice(store), target.key_files, round_.at)

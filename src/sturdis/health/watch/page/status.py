@@ -14,7 +14,7 @@ from sturdis.health.watch.run import View
 from sturdis.text.units import counted, lasting
 
 LATE_SECONDS = 120
-"""The data is stale once the last check is two intervals plus this old."""
+"""The data is stale when the last check is older than two intervals plus this grace period."""
 
 UNCONFIRMED = "not confirmed by the last check"
 UNALERTED = "no open alert"
@@ -50,7 +50,7 @@ _WORDS = {
     "workers.crashing": "crashing",
     "workers.none": "no workers",
 }
-"""The status word for each finding id. A word for one id overrides the word for its trait."""
+"""The status label for each finding ID. Specific IDs override the label for their trait."""
 
 
 class Status(NamedTuple):

@@ -1,4 +1,4 @@
-"""Follows the jobs of one name that fail an attempt and wait for the next.
+"""Tracks, per job name, the jobs that failed an attempt and are waiting for a retry.
 
 BullMQ writes `failed` only after the last attempt, which a long backoff puts off for days. Until
 then it writes `delayed`, just as for a job that its processor postpones on purpose. Only the error
@@ -12,19 +12,19 @@ from msgspec import Struct
 from sturdis.health.doctor.history import FEW
 
 MIN_JOBS = 5
-"""So many jobs are an incident if they failed on a few separate occasions."""
+"""The minimum number of jobs for an incident, if they failed in several separate bursts."""
 
 MANY_JOBS = 20
-"""So many jobs are an incident even if they failed at the same moment, as a batch does."""
+"""The minimum number of jobs for an incident, if they all failed at once, as in a batch."""
 
 SAMPLED_JOBS = 20
 
 OCCASION_SECONDS = 50
-"""Failures within this time are one occasion, since a clump of them has one cause."""
+"""Failures within this interval count as one burst, since they usually share a cause."""
 
 
 class Backoff(Struct, omit_defaults=True):
-    """The jobs that were delayed after their first attempt, since one of that name completed."""
+    """Counts jobs delayed after their first attempt since this job name last succeeded."""
 
     since: float
     """When the first of these attempts started."""
@@ -52,7 +52,7 @@ class Backoff(Struct, omit_defaults=True):
 
     @property
     def is_large(self) -> bool:
-        """Whether there are too many jobs for bad luck."""
+        """Whether too many jobs are affected for it to be a coincidence."""
         return self.jobs >= MANY_JOBS or (self.jobs >= MIN_JOBS and self.occasions >= FEW)
 
     @property

@@ -1,7 +1,7 @@
 """Learns how many delayed jobs a queue usually has, and how long its jobs are delayed.
 
-A pile opens when there are more delayed jobs than ever lately. It joins the baseline only after it
-has stopped growing without an alert, so a steady rise is not learned step by step.
+A pileup starts when the number of delayed jobs exceeds its recent peak. It is added to the baseline
+only after it stops growing without an alert, so a steady rise is not learned as normal.
 """
 
 from msgspec import Struct, field
@@ -9,16 +9,16 @@ from msgspec import Struct, field
 from sturdis.health.watch.stats.traffic_baseline import keep_highest, late_seconds
 
 SLACK_JOBS = 5
-"""How far the count must exceed the usual peak for a pile to open."""
+"""How far the delayed count must exceed its usual peak to count as a pileup."""
 
 REMEMBERED_JOBS = 1_000
 
 SETTLED = 12
-"""A pile has stopped growing after this time without growth, in multiples of `late_seconds`."""
+"""The time without growth after which a pileup is stable, in multiples of `late_seconds`."""
 
 
 class DelayTotals(Struct, omit_defaults=True):
-    """The jobs that were added in a period, and the sum of all delays and backoffs in it."""
+    """The number of jobs added in a period, and their total delay and backoff time."""
 
     jobs: float = 0
     seconds: float = 0
@@ -42,10 +42,10 @@ class Pile(Struct):
     totals: DelayTotals = field(default_factory=DelayTotals)
     most_jobs: int = 0
     growths: int = 0
-    """The rounds in which it was larger than ever."""
+    """The number of checks in which the pileup reached a new peak."""
     last_growth: float = 0
     completed: int = 0
-    """The jobs that have completed since it opened."""
+    """The number of jobs completed since the pileup started."""
     is_incident: bool = False
     """Whether it has raised an alert, or is the result of another incident."""
 
@@ -56,19 +56,19 @@ class Delays(Struct, omit_defaults=True):
     since: float = 0
     """The time of the first round."""
     peaks: dict[int, float] = {}
-    """The most delayed jobs outside incidents, by day."""
+    """The peak number of delayed jobs per day, excluding incidents."""
     usual: DelayTotals = field(default_factory=DelayTotals)
     pile: Pile | None = None
 
     @property
     def usual_peak(self) -> int:
-        """The most delayed jobs that the queue has had lately without an incident."""
+        """The recent peak number of delayed jobs, excluding incidents."""
         return round(max(self.peaks.values(), default=0))
 
     def advance(
         self, now: float, delayed: int, recent: DelayTotals, *, completed: int, every: float
     ) -> None:
-        """Update the pile after a round. `recent` and `completed` count since the round before."""
+        """Update the pileup. `recent` and `completed` cover the time since the last check."""
         if not self.since:
             self.since = now
             keep_highest(self.peaks, now, delayed)
@@ -78,7 +78,8 @@ class Delays(Struct, omit_defaults=True):
                 self.learn(self.pile, now)
             self.pile = None
             self.usual.add(recent)
-            # Only a pile may raise the peak, or one more job in each round would never open one.
+            # Only a pileup may raise the peak. Otherwise, slow and steady growth would never be
+            # detected.
             keep_highest(self.peaks, now, min(delayed, self.usual_peak))
             return
 
@@ -93,7 +94,7 @@ class Delays(Struct, omit_defaults=True):
             self.learn(pile, now)
 
     def learn(self, pile: Pile, now: float) -> None:
-        """Close a pile, and accept it as usual."""
+        """End a pileup and add it to the baseline."""
         keep_highest(self.peaks, now, pile.most_jobs)
         self.usual.add(pile.totals)
         self.pile = None

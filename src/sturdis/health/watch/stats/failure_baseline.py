@@ -24,15 +24,15 @@ from sturdis.health.watch.stats.long_term import LongTerm
 
 
 class Limit(NamedTuple):
-    """What keeps a window open, and what makes it an incident."""
+    """The thresholds for keeping a failure window open and for treating it as an incident."""
 
     share: float
-    """The least share of failures, however few usually fail."""
+    """The minimum failure rate, regardless of the baseline."""
     jobs: int
     occasions: int
-    """So many failed jobs, on so many occasions, are an incident."""
+    """The number of separate bursts over which `jobs` failures count as an incident."""
     mass: int
-    """So many failed jobs are an incident however short the time."""
+    """The number of failures that counts as an incident even in a single burst."""
 
 
 LIMITS = {
@@ -45,54 +45,56 @@ LIMITS = {
 
 HIGH_USUAL_SHARE = 0.15
 NEW_ERROR_SECONDS = 4 * DAY
-"""Where 15% of the jobs usually fail, an error stays new for 4 days after it first occurred.
+"""How long an error counts as new if at least 15% of the jobs normally fail.
 
 A gradual rise hardly shows in the total there, and its error joins the baseline while it is rare.
 Elsewhere the total shows the rise, and this rule would only add false alerts.
 """
 
 USUAL_FACTOR = 3
-"""A share of failures is unusual from this many times that of the baseline."""
+"""A failure rate is unusual if it is at least this multiple of the baseline."""
 
 INCIDENT_ODDS = 10_000
-"""The outcomes of a window must be this much likelier at its own share than at the usual one.
+"""The likelihood ratio of the observed to the baseline failure rate needed for an incident.
 
 Where a third of the jobs usually fail, chance alone reaches the limits above every few days.
 """
 
 WINDOW_SECONDS = 6 * HOUR
-"""The age at which a window closes whatever its share."""
+"""The age at which a window closes regardless of its failure rate."""
 
 STREAK = 5
-"""Failures in a row that count if they are spread over time."""
+"""The consecutive failures needed for an incident if they are spread over time."""
 
 NEW_STREAK = 10
-"""Failures in a row that count if their error is new."""
+"""The consecutive failures needed for an incident if the error is new."""
 
 LONG_STREAK = 20
-"""Failures in a row that count if no success follows them."""
+"""The consecutive failures needed for an incident if no job succeeds afterwards."""
 
 FALSE_ALARM_SECONDS = 90 * DAY
 """A streak is an incident if it would occur by chance less than once in this time."""
 
 RECOVERY_ODDS = 400
-"""An incident is over once the newest outcomes are this much likelier at the usual share than at
-its own, for each of its failures: a long incident has more chances of a lucky stretch."""
+"""The likelihood ratio, per failed job, needed to consider an incident over.
+
+It compares the baseline failure rate with the incident's rate. It scales with the number of
+failures because a long incident has more chances of a lucky streak."""
 
 RARE_SECONDS = 600
 """For jobs that run at least this far apart, a single success ends a streak."""
 
 MIN_RUNS = 20
-"""The runs from which there is a baseline."""
+"""The minimum number of runs needed to establish a baseline."""
 
 REMEMBERED_RUNS = 1_000
-"""About how many of the newest runs the baseline holds."""
+"""The approximate number of recent runs that the baseline covers."""
 
 LONG_TERM_RUNS = 500
-"""The runs from which the share of failures is reliable enough to start its long-term average."""
+"""The number of runs needed to start a reliable long-term average of the failure rate."""
 
 LONG_TERM_DURATIONS = 100
-"""The same for the run time."""
+"""The number of samples needed to start a long-term average of the run time."""
 
 MAIN_ERROR_SHARE = 0.2
 """An error belongs to an incident only if it has this share of the failures."""
@@ -100,7 +102,7 @@ MAIN_ERROR_SHARE = 0.2
 NEARLY_ALL = 0.8
 
 MAX_ERRORS = 30
-"""With this many different errors, another one is no news."""
+"""The maximum number of distinct errors tracked. Beyond it, no error counts as new."""
 
 LATEST_DURATIONS = 5
 SLOW_FACTOR = 4
@@ -108,7 +110,7 @@ SLOW_FACTOR = 4
 
 
 class Window(Struct):
-    """The outcomes since a failure."""
+    """Counts job outcomes, starting at a failure."""
 
     since: float
     failed: int = 0
@@ -132,12 +134,12 @@ class Failing(Window):
     retried: int = 0
     """How many of the failed jobs were retried."""
     recovery: float = 0
-    """The log odds that the newest outcomes are usual ones again."""
+    """The log odds that the failure rate has returned to its baseline."""
     is_over: bool = False
 
     @property
     def completed_between(self) -> int:
-        """The jobs that have completed between its failures."""
+        """The number of jobs that completed between the first and the last failure."""
         return self.completed - self.completed_in_a_row
 
 
@@ -171,7 +173,7 @@ class Runs(Struct, omit_defaults=True):
     first_in_row: float = 0
     occasions_in_row: int = 0
     usual_occasions: int = 0
-    """The most occasions that a harmless streak has had."""
+    """The largest number of bursts in a failure streak that did not become an incident."""
     is_suspect: bool = False
     """Whether an earlier round has seen the same streak of a new error."""
     failing: Failing | None = None
@@ -199,19 +201,19 @@ class Runs(Struct, omit_defaults=True):
 
     @property
     def usual_share(self) -> float:
-        """The share of jobs that usually fails. It starts at a tenth, and is never 0."""
+        """The usual failure rate. It starts at 0.1 and is never 0."""
         return self._without_drift((self.usual_failures + 0.5) / (self.usual_runs + 5))
 
     @property
     def _highest_likely_share(self) -> float:
-        return (self.usual_failures + 2) / (self.usual_runs + 5)  # a short past proves little
+        return (self.usual_failures + 2) / (self.usual_runs + 5)  # allow for a small sample
 
     def _without_drift(self, share: float) -> float:
         return self.long_term_share.limit(share) if self.long_term_share else share
 
     @property
     def knows_usual_errors(self) -> bool:
-        """Whether there is a baseline, and `errors` has had room for all its errors."""
+        """Whether there is a baseline and `errors` has not reached its size limit."""
         return self.usual_runs >= MIN_RUNS and len(self.errors) < MAX_ERRORS
 
     @property
@@ -260,7 +262,7 @@ class Runs(Struct, omit_defaults=True):
     def fail(self, at: float, error: str, *, is_scheduler: bool = False) -> None:
         """Count a job's final failure; `error` is its signature.
 
-        Each run of a scheduler is an occasion of its own, since no user repeats it.
+        Each scheduler run counts as a separate burst, since it is not a user repeating a request.
         """
         self.failed += 1
         self.last_failed = at
@@ -330,13 +332,13 @@ class Runs(Struct, omit_defaults=True):
         fewest_occasions = max(FEW, 1.5 * self.usual_occasions)
         if self.failed_in_a_row < fewest_failures or self.occasions_in_row < fewest_occasions:
             return False
-        # Frequent jobs have more chances of a streak, so theirs must be less likely.
+        # Frequent jobs produce more random streaks, so they need a stricter threshold.
         interval = max(1.0, (at - self.first_in_row) / (self.occasions_in_row - 1))
         probability = self.usual_share**self.occasions_in_row
         return probability <= interval / FALSE_ALARM_SECONDS
 
     def check_streak(self, now: float, patience: float) -> None:
-        """After a round, take a quick streak for an incident if no success has followed it."""
+        """Start an incident if a rapid streak of failures has not been followed by a success."""
         if self.failing or self.failed_in_a_row < NEW_STREAK:
             return
         is_long = self.failed_in_a_row >= LONG_STREAK and now - self.first_in_row >= patience
@@ -347,7 +349,7 @@ class Runs(Struct, omit_defaults=True):
             self.is_suspect = self.usual_runs < MIN_RUNS or bool(new and new.failed >= NEW_STREAK)
 
     def begin_failing(self, window: Window | None = None) -> None:
-        """Make a window an incident; by default, the one around the current streak."""
+        """Start an incident from a window, or by default from the current failure streak."""
         window = window or self.windows.get("most")
         # The windows were closed if one job name accounted for the start of the streak.
         if window is None or window.failed < self.failed_in_a_row:
@@ -364,7 +366,11 @@ class Runs(Struct, omit_defaults=True):
             self.usual_failures = min(self.usual_failures, long_term_failures)
 
     def complete(self, at: float, named: "Runs | None" = None) -> None:
-        """Count a completed job. If those of its name, `named`, fail more often, that is usual."""
+        """Count a completed job.
+
+        `named` holds the statistics for the job's name. If its usual failure rate is higher, that
+        rate applies.
+        """
         self.completed += 1
         self.last_completed = at
         self.backoff = None
@@ -392,10 +398,10 @@ class Runs(Struct, omit_defaults=True):
             self._add_to_baseline(1, 0)
 
     def least_share(self, name: str) -> float:
-        """Return the share of failures that keeps a window open."""
+        """Return the minimum failure rate that keeps a window open."""
         if self.usual_runs < MIN_RUNS:
             return LIMITS["most"].share
-        # A new error has no usual share.
+        # A new error has no baseline rate.
         if name == "new":
             return LIMITS[name].share
         usual = self._without_drift(self._highest_likely_share)
@@ -404,7 +410,7 @@ class Runs(Struct, omit_defaults=True):
         return max(LIMITS[name].share, unusual)
 
     def _weigh(self, failing: Failing, *, has_failed: bool) -> None:
-        """Add an outcome to the evidence that an incident is over: a sequential test."""
+        """Add an outcome to the sequential test that decides whether an incident is over."""
         # The cap keeps a single success from being infinitely strong evidence.
         incident_share = min(0.97, failing.failed / (failing.failed + failing.completed_between))
         incident_share = max(incident_share, self.least_share("some"))
@@ -458,7 +464,7 @@ class Runs(Struct, omit_defaults=True):
             self.long_term_share = LongTerm(self._highest_likely_share, self.last_run)
 
     def accept(self, failing: Failing) -> None:
-        """End an incident, and take its share of failures for the usual one from now on."""
+        """End an incident, and accept its failure rate as normal."""
         self.excuse()
         self.long_term_share = None
         self.first_seen = {}
@@ -468,7 +474,7 @@ class Runs(Struct, omit_defaults=True):
         self.learn(failing)
 
     def waited(self, seconds: float) -> None:
-        """Count the wait of a job."""
+        """Add a job's wait time to the average."""
         self.waits += 1
         self.wait += (seconds - self.wait) / min(self.waits, REMEMBERED_RUNS)
 
@@ -488,18 +494,18 @@ class Runs(Struct, omit_defaults=True):
             self.long_term_duration = LongTerm(self.duration, self.last_run)
 
     def discard_timings(self) -> None:
-        """Take the jobs since the last healthy round out of the averages."""
+        """Roll the averages back to the last healthy check."""
         healthy = self.healthy_timings
         self.waits = healthy.waits
         self.wait = healthy.wait
-        # The rules need some run time for each job, to tell a long one from a standstill.
+        # The rules need a run time estimate to distinguish a long job from a stuck queue.
         if healthy.durations:
             self.durations = healthy.durations
             self.duration = healthy.duration
 
     @property
     def has_incident(self) -> bool:
-        """Whether these jobs fail unusually, be it their last attempt or an earlier one."""
+        """Whether these jobs fail unusually often, on either final or earlier attempts."""
         return self.failing is not None or (self.backoff is not None and self.backoff.is_incident)
 
     def figures(self) -> JobFigures:

@@ -18,7 +18,7 @@ TOLERANCE = 1.25
 
 
 class LongTerm(Struct):
-    """The average of a baseline over about the last two weeks of hours in which jobs ran."""
+    """A moving average of a baseline over about two weeks, excluding idle hours."""
 
     value: float
     updated: float
@@ -32,5 +32,5 @@ class LongTerm(Struct):
             self.value += (baseline - self.value) / self.hours
 
     def limit(self, baseline: float) -> float:
-        """Return a baseline without the part that has crept in lately."""
+        """Cap a baseline at the allowed multiple of its long-term average."""
         return min(baseline, TOLERANCE * self.value)

@@ -10,19 +10,19 @@ from sturdis.health.watch.stats.failure_baseline import Runs
 from sturdis.health.watch.stats.traffic_baseline import Arrivals, Waits
 
 FRUITLESS_ROUNDS, FRUITLESS_SECONDS = 5, 300
-"""How long attempts may fail without any success, as in a hiccup. The shorter one applies."""
+"""How long failed attempts without a success count as transient. The shorter limit applies."""
 
 MANY_STALLS, STALLS_SECONDS = 5, 600
-"""Jobs keep stalling if five of BullMQ's checks have found some in ten minutes, one just now."""
+"""Stalling is persistent if BullMQ detects it five times in ten minutes, including recently."""
 
 LATEST_OUTCOMES = 50
-"""About as many jobs as doctor takes a failure rate from."""
+"""Roughly the sample size that doctor uses to compute a failure rate."""
 
 _DIGITS = re.compile(r"[\d*]+")
 
 
 def has_outlasted_a_blip(since: float, now: float, every: float) -> bool:
-    """Return whether attempts that began to fail at `since` have done so for too long."""
+    """Return whether failures that started at `since` have outlasted the grace period."""
     return 0 < since <= now - min(FRUITLESS_SECONDS, FRUITLESS_ROUNDS * every)
 
 
@@ -68,18 +68,18 @@ class Record(Struct, omit_defaults=True):
     last_served: float = 0
     """The time of the last round in which the queue had workers that were not stopped."""
     retrying: set[str] = set()
-    """The ids of the delayed jobs that were put back after an attempt."""
+    """The IDs of delayed jobs that were rescheduled after an attempt."""
     first_put_back: float = 0
-    """When a job was first put back since the last one completed; 0 if none was."""
+    """The time of the first rescheduled attempt since a job last completed, or 0 if none."""
     carried_ends: int = 0
-    """Jobs that ended while the last round ran, and that it may have counted as unfinished."""
+    """The number of jobs that finished during the last check and may count as unfinished."""
     delays: Delays = field(default_factory=Delays)
     latest_failures: int = 0
     """One bit for each of the `LATEST_OUTCOMES`, set if the job failed. The newest is bit 0."""
 
     @classmethod
     def begin(cls, since: float, now: float) -> "Record":
-        """Return the record of a queue that is first seen now, with events from `since` on."""
+        """Create the record for a newly discovered queue whose events start at `since`."""
         return cls(since, now, Runs(), Arrivals(since), Waits(), last_round=now, last_empty=since)
 
     def note_outcome(self, *, has_failed: bool) -> None:
@@ -102,7 +102,7 @@ class Record(Struct, omit_defaults=True):
         return name in self.names and 2 * self.names[name].completed >= self.total.completed
 
     def kin_of(self, schedule: Schedule) -> list[Schedule]:
-        """Return the other schedulers that add the same job, as with one for each customer."""
+        """Return other schedulers that add the same job, such as per-customer schedulers."""
         job = _DIGITS.sub("", schedule.job_name)
         others = (other for other in self.schedules.values() if other is not schedule)
         return [other for other in others if _DIGITS.sub("", other.job_name) == job]
@@ -114,5 +114,5 @@ class Record(Struct, omit_defaults=True):
         return now - self.stalls[0] < STALLS_SECONDS
 
     def is_fruitless(self, now: float, every: float) -> bool:
-        """Return whether jobs have been put back for a while, and none has completed."""
+        """Return whether jobs have been rescheduled for too long without any completing."""
         return has_outlasted_a_blip(self.first_put_back, now, every)

@@ -33,7 +33,7 @@ OTHER_NAMES = "*"
 """The name under which jobs are counted once a queue has `MAX_NAMES` distinct names."""
 
 MAX_RETRYING = 5_000
-"""The most ids of jobs in backoff that are remembered for a queue."""
+"""The maximum number of retrying job IDs that are tracked per queue."""
 
 LONGEST_DELAY = 365 * DAY
 """Caps a delay, so that one absurd value does not dominate the average."""
@@ -82,7 +82,7 @@ class Tally:
         self.kinds: Counter[str] = Counter()
         """The number of events of each kind since the last round."""
         self.was_idle = False
-        """Whether the last round had no event, which it may have read after it counted the jobs."""
+        """Whether the last check saw no events, including any read after the jobs were counted."""
         self.is_complete = True
         self.settled = record.carried_ends
         self.limited_seconds = 0.0
@@ -185,7 +185,7 @@ class Tally:
             for runs in self._runs_of(job_id, job):
                 runs.retry(failed.failed_at)
         elif event.fields.get(b"prev") == b"failed":
-            # A job that failed before the counting began makes up for no counted failure.
+            # Retrying a job that failed before counting started does not offset a counted failure.
             self._retried += self._forgotten_failures > 0
             self._forgotten_failures = max(0, self._forgotten_failures - 1)
         elif not event.fields and job.ready is None:  # Bull has no `added` event
@@ -207,7 +207,7 @@ class Tally:
         if job := self._jobs.get(job_id):
             if job.started is None:
                 return  # it was added with a delay
-            # A few bad jobs that fail again and again say nothing about the others of their name.
+            # Count each job once, since a few repeatedly failing jobs are not representative.
             if not job.was_put_back and job.name != UNNAMED:
                 runs = self._runs_named(job.name)
                 runs.backoff = runs.backoff or Backoff(job.started)
@@ -221,7 +221,7 @@ class Tally:
         self._put_back(at)
 
     def unexplained_retries(self) -> list[str]:
-        """Return the IDs of the jobs in backoff whose errors `see_errors` needs."""
+        """Return the IDs of retrying jobs whose error messages still need to be read."""
         suspects = (backoff for backoff in self._backoffs() if backoff.is_large)
         return [
             job for backoff in suspects for job, error in backoff.errors.items() if error is None
@@ -237,7 +237,7 @@ class Tally:
         return [runs.backoff for runs in self.record.names.values() if runs.backoff]
 
     def _doubt_backoffs(self) -> None:
-        """Forget the streaks that are no incident yet, since a success may have been missed."""
+        """Reset retry streaks that are not yet incidents, as a success may have been missed."""
         for runs in self.record.names.values():
             if runs.backoff and not runs.backoff.is_incident:
                 runs.backoff = None
@@ -405,7 +405,7 @@ class Tally:
         self.record.carried_ends = 0
 
     def end_round(self, snapshot: QueueSnapshot, now: float) -> QueueActivity:
-        """Return the figures of the round, and begin to count for the next."""
+        """Return this check's statistics, and reset the counters for the next check."""
         record = self.record
         wait = self.wait(snapshot, now)
         backlog = record.waits.backlog

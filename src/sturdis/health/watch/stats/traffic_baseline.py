@@ -13,17 +13,17 @@ from sturdis.health.doctor.history import DAY, FEW
 REMEMBERED_DAYS = 15
 
 STEADY_JOBS = 30
-"""The jobs that a producer must have added before its silence is unusual."""
+"""The number of jobs that a producer must add before inactivity counts as unusual."""
 
 PEAK_GROWTH = 1.5
-"""How far the peak waits of recent days are trusted beyond those of earlier days."""
+"""The maximum factor by which recent days can raise the usual peak wait."""
 
 MAX_SLOTS = 20
-"""The usual wait and throughput are those of the last 20 round-long intervals that had jobs."""
+"""The number of recent non-empty check intervals used for the usual wait and throughput."""
 
 
 def late_seconds(every: float) -> float:
-    """Return the wait from which a job counts as late: ten rounds, but 1 to 10 minutes."""
+    """Return the seconds until a job counts as late: ten intervals, clamped to 60-600."""
     return min(600, max(60, 10 * every))
 
 
@@ -52,19 +52,22 @@ class Arrivals(Struct, omit_defaults=True):
         self.jobs += 1
 
     def is_quiet(self, now: float, every: float) -> bool:
-        """Return whether no job has come for twice as long as ever lately; for two days."""
+        """Return whether no job has arrived for twice the longest recent gap.
+
+        This stays true for at most two days.
+        """
         least = max(FEW * late_seconds(every), 2 * max(self.gaps.values(), default=0))
         return self.jobs >= STEADY_JOBS and least <= now - self.last < least + 2 * DAY
 
 
 class Backlog(Struct):
-    """A period in which the next job of a queue has always waited longer than a moment."""
+    """A period in which a queue's next job has continuously had a significant wait."""
 
     since: float
     longest_wait: float = 0
     most_jobs: int = 0
     growths: int = 0
-    """The rounds in which it was longer than ever."""
+    """The number of checks in which the backlog reached a new peak."""
     last_growth: float = 0
     counted_since: float = 0
     fetched: int = 0
@@ -77,7 +80,7 @@ class Backlog(Struct):
     """The last round in which it grew, or its next job was late."""
 
     def explain(self, now: float) -> None:
-        """Note that the queue is stopped, so that only what follows is judged."""
+        """Record that the queue is stopped, so that only later activity is evaluated."""
         self.is_explained = True
         self.counted_since = now
         self.fetched = 0
@@ -91,7 +94,7 @@ class Waits(Struct, omit_defaults=True):
     slots: list[tuple[int, int, float]] = []
     """For each recent round-long interval with jobs: its index, job count and total wait."""
     usual: float | None = None
-    """The median of their mean waits when the last backlog began; None if there was none."""
+    """The median per-interval wait before the last backlog, or None if there has been none."""
     usual_jobs: float = 0
     """The jobs that were fetched in a round, on average, before the last backlog began."""
     last_fetch: float = 0
@@ -103,7 +106,7 @@ class Waits(Struct, omit_defaults=True):
 
     @property
     def usual_peak(self) -> float:
-        """The longest wait that has done no harm lately, as behind a nightly batch."""
+        """The longest recent wait that was not an incident, such as during a nightly batch."""
         peaks = [self.peaks[day] for day in sorted(self.peaks)]
         # A wait that grows a little every day must not keep raising its own limit.
         older_half = peaks[: (len(peaks) + 1) // 2]
@@ -124,7 +127,7 @@ class Waits(Struct, omit_defaults=True):
             del self.slots[:-MAX_SLOTS]
 
     def advance(self, now: float, wait: float, waiting: int, every: float) -> None:
-        """Update the backlog after a round in which the next of some jobs had waited so long."""
+        """Update the backlog from the next job's wait time and the number of waiting jobs."""
         if waiting and not wait:  # the next job has gone before its age could be read
             return
         late = late_seconds(every)

@@ -1,1 +1,1 @@
-"""The programs that run in a pod, in sh and awk; `model/render/pod_scripts` puts them together."""
+"""Shell and awk scripts that run in pods, assembled by `model/render/pod_scripts`."""

@@ -1,6 +1,6 @@
-"""Reads the jobs that events name again, with their places.
+"""Re-read the contents and positions of the jobs referenced by events.
 
-The queues of one database are read together, so more of them take no more round trips.
+Queues in the same database are read together, so extra queues add no round trips.
 """
 
 from collections import defaultdict
@@ -24,14 +24,14 @@ from sturdis.model.bullmq.text import to_bytes, to_text
 from sturdis.model.replies import Command, array, count, strings
 
 FRONT = 100
-"""How many jobs at the front of a wait list are read, besides one for each that has entered it."""
+"""Number of jobs to read from the front of a wait list, plus one per newly added job."""
 
 _OF_JOBS_WITH_PARTS = ("active", "waiting-children")
 """Events after which a job may have logs or children."""
 
 
 class Reading:
-    """The new events of a queue, and the block that takes them with all that is read after them."""
+    """A queue's new events, and the change log block that collects them and their job data."""
 
     def __init__(self, block: Block, events: Sequence[Event] = ()) -> None:
         self.block, self.events = block, events
@@ -42,7 +42,7 @@ class Reading:
         block.is_paused = pauses[-1] == "paused" if pauses else None
 
     def store_contents(self, store: Callable[[Block], None]) -> None:
-        """Store the changes up to the last that was read in a block of their own, to save RAM."""
+        """Flush the changes up to the last fetched job as a separate block, to save memory."""
         block = self.block
         ends = (end for end, change in enumerate(block.changes, start=1) if change.fields)
         if not (end := max(ends, default=0)):
@@ -68,7 +68,7 @@ def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
     completed = {}
     for queue, replies in masters.ask(ranges).items():
         events = [*bulls[queue].events]
-        # Append them last: a job that is delayed now became so after all its other events.
+        # Append these last: a job that is currently delayed was delayed after all its other events.
         for due, reply in zip(times[queue], replies, strict=True):
             fields = {b"delay": b"%d" % due}
             events += [Event(events[-1].id, "delayed", job, fields) for job in strings(reply)]
@@ -79,9 +79,9 @@ def with_delayed_ids(masters: Masters, bulls: Readings) -> Readings:
 def read_jobs(
     link: Link, readings: Readings, on_unread: Callable[[], None]
 ) -> Iterator[list[ReadJob]]:
-    """Add the jobs and their places to the changes, and yield each batch of about 1 MB.
+    """Add job contents and positions to the changes, yielding batches of about 1 MB.
 
-    `on_unread` is called for each job that the server has no room to send.
+    `on_unread` is called for each job that the server has too little free memory to send.
 
     Raises:
         RefusedError: The user may not read them.
@@ -113,13 +113,16 @@ def read_jobs(
 
 
 def _is_start(event: Event) -> bool:
-    """Return whether an event only takes a job towards a worker, and so leaves its data alone."""
+    """Return whether an event only promotes or starts a job, leaving its data unchanged."""
     is_promotion = event.kind == "waiting" and event.fields.get(b"prev") == b"delayed"
     return is_promotion or event.kind == "active"
 
 
 def _add_places(link: Link, readings: Readings, read: Mapping[Queue, Sequence[Change]]) -> None:
-    """Look for jobs where their events say. One that is not there has moved on, or was deleted."""
+    """Look up each job's position in the state indicated by its events.
+
+    A job that is not found there has since changed state or been deleted.
+    """
     in_sets: dict[tuple[Queue, str], list[Change]] = defaultdict(list)
     for queue, changes in read.items():
         for change in changes:
@@ -149,7 +152,10 @@ def _waiting(changes: Sequence[Change]) -> dict[str, Change]:
 
 
 def _add_front(reading: Reading, tail: Sequence[bytes]) -> None:
-    """Record the order of the next jobs, if any has just entered. Others have gone to the back."""
+    """Record the order of the front of the wait list if it contains newly added jobs.
+
+    New jobs that are not found there were added to the back.
+    """
     line, entered, end = [*map(to_text, reversed(tail))], _waiting(reading.changes), 0
     for position, job in enumerate(line, start=1):
         if job in entered:

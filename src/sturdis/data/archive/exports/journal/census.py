@@ -1,7 +1,7 @@
 """Polls for changes that emit no event: a new queue, a drain, an eviction, a restore.
 
-It only decides when to take an early export, which then finds out what happened. While there are no
-events and the key count is constant, a poll costs one command per master.
+Polling only triggers an early export, which then determines what changed. While there are no events
+and the key count is constant, a poll costs one command per master.
 """
 
 import re
@@ -28,10 +28,10 @@ COUNT_SECONDS = 20.0
 """Time between two counts of a queue while the server is busy."""
 
 KEYS_OF_STATES = 3
-"""Keys of a busy queue that come and go with its jobs, such as `wait` and `active`."""
+"""Number of state keys, such as `wait` and `active`, that Redis may drop as they empty."""
 
 MAX_OTHER_NAMES = 50_000
-"""Limit of the cache of names that are not queues, such as `cart:42` of key `cart:42:id`."""
+"""Maximum number of cached non-queue names, such as `cart:42` from the key `cart:42:id`."""
 
 _UNFINISHED = tuple(state for state in STATES if state.name not in FINISHED)
 
@@ -77,7 +77,7 @@ class Tally:
 
 
 def _is_just_added(change: Change) -> bool:
-    """Return whether a job of Bull is new, and was not promoted or retried."""
+    """Return whether a Bull job is new, rather than promoted or retried."""
     fields = change.fields or {}
     is_untouched = bool(fields) and "attemptsMade" not in fields
     return is_untouched and (change.state == "delayed") == (fields.get("delay", "0") != "0")
@@ -97,11 +97,10 @@ class Census:
         self._writes: list[str] = []
         self._evictions: int | None = None
         self.has_shrunk = self.has_writes = self.has_evicted = False
-        """Whether more keys have gone than the events explain, whether anything was written, and
-        whether keys were evicted that may be jobs; each between the last two polls."""
+        """Results of the last poll: unexplained key loss, writes, and possible job evictions."""
 
     def has_changed(self, masters: Masters, *, had_events: bool) -> bool:
-        """Return whether keys without an expiry have come or gone since the last call."""
+        """Return whether the number of keys without a TTL has changed since the last call."""
         before, keys = self._keys, {}
         infos = []
         for name, link in masters.links.items():
@@ -170,7 +169,7 @@ class Census:
     def _look(self, link: Link, names: list[Queue]) -> list[QueueSnapshot]:
         try:
             snapshots = queues.look(link, names)
-        except RefusedError:  # another program's keys; the next export decides
+        except RefusedError:  # another application's keys; leave them to the next export
             snapshots = []
         if len(self._non_queues) < MAX_OTHER_NAMES:
             self._non_queues |= {*names} - {snapshot.queue for snapshot in snapshots}
@@ -197,7 +196,7 @@ class Census:
             tally.ended_since_count = 0
 
     def forget_marks(self) -> None:
-        """Forget the earlier restores, since a restart may have erased their marks."""
+        """Reset the cached restore marker counts, since a restart may have erased the markers."""
         self._marks = {}
 
     def was_restored(self, masters: Masters, names: Collection[Queue]) -> bool:

@@ -1,7 +1,7 @@
-"""Follows the events of all queues into the journal, and asks for an export after a gap.
+"""Record queue events in the change log, and request an export if events are missed.
 
-The journal is the log of job changes between two exports, stored in segments. A gap is a stretch of
-events that were missed. An accident is a bulk deletion of jobs, such as a flush.
+The change log (journal) holds the job changes between two exports, stored in segments. A gap is a
+range of missed events.
 """
 
 import math
@@ -46,7 +46,7 @@ class Pace(Struct, frozen=True):
     """How often the recorder queries the server."""
 
     read_seconds: float
-    """The interval between reads that return events. An accident can destroy the unread ones."""
+    """The interval between reads on a busy server. A bulk deletion can destroy unread events."""
     look_seconds: float
     """The interval between polls for changes that emit no event."""
 
@@ -59,7 +59,7 @@ class Pace(Struct, frozen=True):
 USUAL, BILLED = Pace(0.15, 3.0), Pace(15.0, 60.0)
 
 BLIND_SECONDS = 2.0
-"""If events went unread for this long, jobs lost in an accident may have run before it."""
+"""If events go unread for longer than this, deleted jobs may have run before the deletion."""
 
 RESTART_SECONDS = 60.0
 """The longest outage that counts as a restart or failover, if the run id has changed.
@@ -90,27 +90,28 @@ class Recorder:
         self._server, self._store, self._notify, self.pace = server, store, notify, pace
         self.export_wanted, self.loss_suspected = Event(), Event()
         self.restore_seen = Event()
-        """Triggers an export after a restore, before another accident erases the evidence."""
+        """Triggers an export after a restore, before another bulk deletion can erase the evidence.
+        """
         self.uploader: Uploader | None = None
         self.has_export = False
-        """Whether an export is stored, without which the journal restores nothing."""
+        """Whether an export exists. The change log cannot be restored without one."""
         self.refusal = ""
-        """Why the server refuses to show some or all queues' events; empty if it does not."""
+        """The reason the server denies access to queue events, or empty if access is allowed."""
         self._follower, self._waiter, self._census = Follower(), Waiter(), Census()
         self._rereader = Rereader(self._block, self._store_block, self.export_wanted.set)
         self._polled: dict[Queue, Block] = {}
-        """These are stored after the next read, which shows whether an accident came first."""
+        """Blocks held until the next read, which shows whether a bulk deletion preceded them."""
         self._polled_cursors: dict[Queue, str] = {}
         self._thread = Thread(target=self._run, name="journal", daemon=True)
         self._changed, self._is_stopped = Condition(), False
         self._syncs_requested = self._syncs_answered = 0
         self._synced: frozenset[Queue] | None = None
         self._exported: Record | None = None
-        """The last export, until its queues are followed."""
+        """The most recent export, kept until the recorder starts following its queues."""
         self._suspect_queues: frozenset[Queue] = frozenset()
         """The queues that have lost jobs, or may have since the last export."""
         self._busy: set[Queue] = set()
-        """The queues whose jobs moved in the last read. The next shows whether they still exist."""
+        """Queues with job changes in the last read. The next read checks that they still exist."""
         self._last_ids: dict[Queue, int] = {}
         self._has_searched = False
         self._run_ids: Sequence[str] = ()
@@ -161,7 +162,7 @@ class Recorder:
         return synced if is_stored else None
 
     def published(self, since_ms: int) -> dict[Queue, set[bytes]]:
-        """Do as `sync`, and return the changed jobs of each Bull queue that has had no gap."""
+        """Call `sync`, then return the changed jobs of each Bull queue with no missed events."""
         followed = map(self._on_server, self.sync() or ())
         jobs = {queue: set[bytes]() for queue in followed if queue not in self._follower.cursors}
         names = segments.stored_since(self._store, since_ms) if jobs else []
@@ -176,7 +177,7 @@ class Recorder:
         return jobs
 
     def note_jobs(self, export: Path, began_ms: int) -> None:
-        """Remember the relatives of the jobs in an export file."""
+        """Load each job's parent and deduplication ID from an export file."""
         with export.open("rb") as lines:
             self._rereader.relatives.load(lines, began_ms)
 
@@ -190,22 +191,22 @@ class Recorder:
 
     @property
     def window_ms(self) -> int:
-        """The longest delay until a new job is stored; 0 if some queues are not followed."""
+        """The maximum delay before a new job is stored, or 0 if some queues are not followed."""
         return 0 if self.refusal else self.pace.window_ms
 
     @property
     def has_bull(self) -> bool:
-        """Whether it follows a queue of Bull."""
+        """Whether any Bull queue is being followed."""
         return bool(self._follower.subscriptions)
 
     @property
     def stored_ms(self) -> int:
-        """When the last segment was stored; 0 if none has been."""
+        """The time the last segment was stored, or 0 if there is none yet."""
         return self.uploader.stored_ms if self.uploader else 0
 
     @property
     def is_healthy(self) -> bool:
-        """Whether events are being read and stored. A refusal to show them counts as healthy."""
+        """Whether events are being read and stored. Denied access to events counts as healthy."""
         is_reading = self._failing_since is None or bool(self.refusal)
         is_storing = self.uploader is not None and not self.uploader.is_failing
         is_silent = not self.refusal and segments.is_overdue(self.stored_ms)
@@ -258,7 +259,7 @@ class Recorder:
 
     def _run(self) -> None:
         with self._follower, closing(self._waiter), self._rereader.relatives, ExitStack() as end:
-            end.callback(self._stop)  # nobody may wait for a thread that has crashed
+            end.callback(self._stop)  # wake any waiters if this thread crashes
             while not self._is_stopped:
                 try:
                     with self._server.link() as link, Masters(link) as masters:
@@ -376,7 +377,7 @@ class Recorder:
             self._notify(notices.Recovered(time.monotonic() - self._failing_since))
         self._failing_since, self._is_new_process = None, False
         if self._follower.unread and not self.refusal:
-            self.export_wanted.set()  # its record tells `status` that more can be lost
+            self.export_wanted.set()  # so that `status` reports the larger data loss window
         self.refusal = next(iter(self._left_out.values()), "")
 
     def _record(
@@ -412,7 +413,7 @@ class Recorder:
     def _complete_bull(
         self, masters: Masters, readings: dict[Queue, Reading], *, is_blind: bool
     ) -> None:
-        """Add what Bull does not publish: the ids of delayed jobs, and that its counter fell."""
+        """Add delayed job IDs and counter resets, for which Bull publishes no events."""
         bulls = {queue: reading for queue, reading in readings.items() if reading.block.is_of_bull}
         for queue, last_id in _last_ids(masters, bulls).items():
             if last_id < self._last_ids.get(queue, 0):  # a deletion or rollback
@@ -458,7 +459,7 @@ class Recorder:
         return has_changed or is_counted or bool(self._polled or unannounced)
 
     def _report_alive(self) -> None:
-        """Store a segment now and then even without events, unless they cannot be read."""
+        """Store a segment periodically while idle, unless reading events is failing."""
         is_due = clock.now_ms() - self._writer.stored_ms >= 1000 * segments.HEARTBEAT_SECONDS
         if is_due and self._failing_since is None:
             for queue in self._left_out.keys() - self._follower.cursors.keys():

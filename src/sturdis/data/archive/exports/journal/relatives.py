@@ -1,6 +1,6 @@
-"""Reads again what a job's events have changed besides the job: its parent and deduplication key.
+"""Re-read the parent and deduplication key of each job that had an event.
 
-A job that has ended often has no hash any more, so these names are remembered beforehand.
+A finished job's hash is often already deleted, so these key names are cached in advance.
 """
 
 import sqlite3
@@ -39,18 +39,18 @@ _LOOKUPS = {
     "failed": "HGET",
     "unsuccessful": "ZSCORE",
 }
-"""The keys in which a parent may list a child, in the order in which a child moves."""
+"""The lookup command for each parent key that can list a child, in lifecycle order."""
 
 _AWAITED = ["dependencies"]
 _LOOKED_IN = {"completed": ["processed"], "failed": [*_LOOKUPS], "removed": [*_LOOKUPS]}
-"""Where to look for a child that has ended. Only after all lookups is its absence a result."""
+"""The keys to search for a finished child. It only counts as absent if all keys were checked."""
 
 _OF_PARENT = ("timestamp", "defa")
-"""What identifies a parent, and the field by which a failed child makes it fail."""
+"""The hash fields that identify a parent and record a failure caused by a child."""
 
 
 class _Asked(NamedTuple):
-    """A child, and the keys in which its parent is asked for it."""
+    """A child job and the parent keys to look it up in."""
 
     block: Block
     parent: bytes
@@ -59,20 +59,20 @@ class _Asked(NamedTuple):
 
 
 class Relatives(ExitStack):
-    """The parent and deduplication id of each job that has one. Any thread may use it."""
+    """A thread-safe index of each job's parent and deduplication ID."""
 
     def __init__(self) -> None:
         super().__init__()
         self._database, self._lock = self.enter_context(spill(SCHEMA, is_shared=True)), Lock()
 
     def _run(self, query: str, *values: object) -> tuple[bytes, ...]:
-        # With a full disk the journal goes on without them; the exports report it.
+        # If the disk is full, keep recording without this index. The exports report the error.
         with self._lock, suppress(sqlite3.Error):
             return tuple(self._database.execute(query, values).fetchone() or ())
         return ()
 
     def note(self, db: int, key: bytes, fields: Mapping[str, str], children: Iterable[str]) -> None:
-        """Remember the relatives of a job that was read."""
+        """Record a job's parent, children and deduplication ID."""
         if "parentKey" in fields or "deid" in fields:
             names = (to_bytes(fields.get(name, "")) for name in ("parentKey", "deid"))
             self._run(_NOTE, db, key, *names, clock.now_ms())
@@ -80,7 +80,7 @@ class Relatives(ExitStack):
             self._run(_NOTE, db, to_bytes(child), key, None, clock.now_ms())
 
     def load(self, lines: Iterable[bytes], began_ms: int) -> None:
-        """Remember the relatives in an export, and forget the jobs that were gone before it."""
+        """Load job relations from an export, and drop jobs that were deleted before it started."""
         for content in lines:
             if b'"parentKey"' in content or b'"deid"' in content:
                 with suppress(BadLineError):  # a key that only looks like a job
@@ -95,9 +95,9 @@ class Relatives(ExitStack):
         return self._run(query, db, key) or (b"", b"")
 
     def read(self, link: Link, readings: Readings, whole: Container[bytes]) -> None:
-        """Add to the blocks what parents say of their jobs, and the deduplication keys.
+        """Add each job's status in its parent, and its deduplication key, to the blocks.
 
-        `whole` are the keys of the jobs that have just been read, with all their children.
+        `whole` contains the keys of jobs that were just read in full, including their children.
 
         Raises:
             RefusedError: The user may not read a deduplication key.
@@ -126,12 +126,12 @@ class Relatives(ExitStack):
 
 
 def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
-    """Ask parents only about the children that have changed, since a flow can be wide."""
+    """Query parents for changed children only, since a flow can have many children."""
     commands: list[Command] = []
     for child in children:
         keys = {part: child.parent + reader.MORE[part] for part in child.parts}
         commands += [(_LOOKUPS[part], key, child.key) for part, key in keys.items()]
-    # Last, since a parent that has been deleted would seem to list no child.
+    # Read the parents last, since a deleted parent would appear to have no children.
     parents = dict.fromkeys(child.parent for child in children)
     commands += [("HMGET", parent, *_OF_PARENT) for parent in parents]
     replies = budget.call_all(link, commands) if commands else ()
@@ -140,7 +140,7 @@ def _read_parents(link: Link, children: Sequence[_Asked]) -> None:
     for child in children:
         answers = dict(zip(child.parts, remaining, strict=False))
         values = hashes[child.parent]
-        # The user may not read the parent's queue, or the server has no room to send a result.
+        # Access to the parent's queue is denied, or the server lacks the memory to reply.
         if any(isinstance(answer, ErrorReply) for answer in answers.values()):
             continue
         is_awaited, outcomes = answers.get("dependencies") == 1, _texts(answers.items())
@@ -156,7 +156,7 @@ def _texts(pairs: Iterable[tuple[str, Reply]]) -> dict[str, str]:
 
 
 def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes], bool]) -> None:
-    """Read deduplication keys, each given with whether a job that had it was removed."""
+    """Read deduplication keys. `keys` maps each one to whether its job was removed."""
     commands = [
         (verb, queue.key(b"de:" + name)) for queue, name in keys for verb in ("GET", "PTTL")
     ]
@@ -164,7 +164,7 @@ def _read_keys(link: Link, readings: Readings, keys: Mapping[tuple[Queue, bytes]
     for (queue, name), owner, ttl in zip(keys, replies, replies, strict=True):
         if isinstance(owner, bytes):
             readings[queue].block.keys[to_text(name)] = (to_text(owner), reader.expiry(ttl))
-        elif keys[queue, name]:  # otherwise an accident may have taken it
+        elif keys[queue, name]:  # otherwise a bulk deletion may have removed it
             readings[queue].block.keys[to_text(name)] = ("", None)
 
 

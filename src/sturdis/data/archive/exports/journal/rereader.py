@@ -1,4 +1,4 @@
-"""Reads from the server what events may have changed, and polls for what changes without one."""
+"""Re-read the data affected by events, and poll for changes that emit no event."""
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
@@ -19,12 +19,12 @@ from sturdis.model.replies import Command, Reply, array
 
 
 class Rereader:
-    """Fills the blocks of the journal. Its reads raise `RefusedError` if the user may not.
+    """Fills change log blocks with server data. Raises `RefusedError` if a read is denied.
 
     Args:
-        new_block: Returns an empty block of a queue.
-        store: Takes the blocks that are not the caller's.
-        on_unread: Called for each job that the server has no room to send.
+        new_block: Returns an empty block for a queue.
+        store: Stores any additional blocks that the reader creates.
+        on_unread: Called for each job that the server lacks the memory to send.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Rereader:
             known.pop(queue, None)
 
     def read(self, masters: Masters, readings: Readings) -> None:
-        """Add to the readings' blocks all that their events may have changed."""
+        """Read all data that the events may have changed, and add it to the blocks."""
         for queue, reading in readings.items():
             active = self._active[queue]
             if reading.block.gap or reading.block.is_of_bull:

@@ -1,4 +1,4 @@
-"""Reads schedulers again when one of their jobs has an event, or when their number changes."""
+"""Re-read schedulers when one of their jobs has an event or the scheduler count changes."""
 
 import json
 from collections import defaultdict
@@ -19,7 +19,7 @@ from sturdis.model.replies import Command
 
 
 class Schedulers:
-    """Remembers when each scheduler is due, which names its next job.
+    """Tracks each scheduler's due time, which determines the ID of its next job.
 
     Every method raises `RefusedError` if the user may not read the schedulers.
     """
@@ -27,21 +27,21 @@ class Schedulers:
     def __init__(self) -> None:
         self.due: dict[Queue, dict[bytes, int]] = {}
         self._vanished: dict[tuple[Queue, bytes], int] = {}
-        """Those that are gone for no known reason. A later event may give it."""
+        """Schedulers that disappeared for an unknown reason, which a later event may explain."""
 
     def missing(self, link: Link, queue: Queue) -> set[bytes]:
-        """List a queue's schedulers, and return the known ones that it no longer has."""
+        """Return the tracked schedulers that no longer exist in the queue."""
         (words,) = reader.read_keys(link, "zset", [queue.key(b"repeat")])
         pairs = zip(words[::2], words[1::2], strict=True)
         listed = {to_bytes(name): _due(score) for name, score in pairs}
-        # A known time stays until `read` has seen what became of the job that it names.
+        # Keep the previous due time until `read` has checked the corresponding job.
         self.due[queue] = listed | self.due.get(queue, {})
         return self.due[queue].keys() - listed
 
     def read(
         self, link: Link, readings: Readings, missing: Mapping[Queue, Collection[bytes]]
     ) -> None:
-        """Add to the blocks the schedulers of their jobs, and those that are `missing`."""
+        """Read the schedulers of changed jobs, plus any in `missing`, into the blocks."""
         changed: dict[tuple[Queue, bytes], dict[bytes, str]] = defaultdict(dict)
         for queue, reading in readings.items():
             changed |= {(queue, name): {} for name in missing.get(queue, ())}
@@ -58,8 +58,8 @@ class Schedulers:
                 fields = reader.to_fields(template)
                 block.schedulers.append(Scheduler(to_text(name), str(due_times[name]), fields))
             else:
-                # A removal takes the scheduler's hash too, and takes its job only with an event.
-                # A flush, an obliterate or an eviction does otherwise.
+                # A normal removal also deletes the scheduler's hash, and emits an event if it
+                # deletes the job. A flush, obliterate or eviction does not follow this pattern.
                 has_ended = _has_ended(changed[queue, name], self._next_jobs(queue, name))
                 due = due_times.pop(name, None) or self._vanished.pop((queue, name), None)
                 if not due:
@@ -77,7 +77,10 @@ class Schedulers:
 
 
 def _reads(queue: Queue, name: bytes, jobs: Iterable[bytes]) -> list[Command]:
-    """Return the commands for a scheduler. Its score is last, and shows that it existed so far."""
+    """Build the commands that read a scheduler.
+
+    The score is read last, to confirm that the scheduler existed during the other reads.
+    """
     commands: list[Command] = [("EXISTS", queue.key(job)) for job in jobs]
     template = queue.key(layout.SCHEDULED + name)
     return [*commands, ("HGETALL", template), ("ZSCORE", queue.key("repeat"), name)]

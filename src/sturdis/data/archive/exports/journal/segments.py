@@ -57,19 +57,19 @@ class Scheduler(Struct):
 
 
 class Child(Struct, omit_defaults=True):
-    """What a parent says about one of its children. Both are named by their keys."""
+    """A child job's status as recorded in its parent. Both jobs are identified by key."""
 
     parent: str
     key: str
     parent_fields: dict[str, str]
-    """The parent's `timestamp`, and the fields that a child's end can set."""
+    """The parent's `timestamp`, and the fields that can be set when a child finishes."""
     is_awaited: bool = False
     outcomes: dict[str, str] = {}
     """The child's value in each of the parent's `layout.ENDED_CHILDREN` that lists it."""
 
 
 class Block(Struct, omit_defaults=True, gc=False):
-    """A segment line after the header: the next changes of one queue."""
+    """A batch of changes to one queue, stored as one line of a segment."""
 
     prefix: str
     queue: str
@@ -82,26 +82,26 @@ class Block(Struct, omit_defaults=True, gc=False):
     gap: str = ""
     """Why events are missing before this block, as in `follow.Batch`; empty if none are."""
     is_blind: bool = False
-    """Whether the gap is longer than a read interval, so jobs may have run unseen in it."""
+    """Whether the gap exceeds the read interval, so jobs may have run without being recorded."""
     was_busy: bool = False
-    """Whether the queue was deleted right after a read in which its jobs moved."""
+    """Whether the queue was deleted right after a read that returned job changes."""
     cleaned: int = 0
-    """Jobs that `Queue.clean` has removed; its event does not say which."""
+    """The number of jobs removed by `Queue.clean`, whose event does not include job IDs."""
     changes: Sequence[Change] = ()
     front: Sequence[str] = ()
-    """The waiting jobs that are next, in order, up to the last that is among `changes`."""
+    """The IDs at the front of the wait list, in order, up to the last job in `changes`."""
     children: list[Child] = []
     keys: dict[str, tuple[str, int | None]] = {}
-    """For some deduplication ids, the job that has it, or an empty id, and when that expires."""
+    """Maps deduplication IDs to the owning job's ID (empty if none) and the expiry time."""
     held: dict[str, tuple[str, list[str]]] = {}
-    """For some deduplication ids, the active job, and the fields of the job held back behind it."""
+    """Maps deduplication IDs to the active job's ID and the fields of the deferred job."""
     schedulers: list[Scheduler] = []
     unscheduled: list[str] = []
     """Schedulers that were removed."""
     superseded: list[str] = []
-    """Jobs that their schedulers have replaced, which leaves no event."""
+    """Jobs replaced by their scheduler, for which no event is emitted."""
     evicted_after: str | None = None
-    """Set if the server has evicted keys, and may have taken jobs, after this event."""
+    """The event ID after which the server evicted keys, possibly including jobs."""
     major: int | None = None
     """The BullMQ major version, as in an export. Set in every block of a Bull queue."""
     settings: dict[str, str] | None = None
@@ -116,12 +116,12 @@ class Block(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_of_bull(self) -> bool:
-        """Whether the queue is Bull's."""
+        """Whether this is a Bull queue."""
         return self.major == BULL
 
 
 class Segment(Struct, frozen=True):
-    """A segment that was read."""
+    """A parsed segment of the change log."""
 
     name: str
     time_ms: int
@@ -136,7 +136,7 @@ def name_of(time_ms: int, writer: str) -> str:
 
 
 def time_of(name: str) -> int | None:
-    """Return the time in a segment's name; None if the name is not a segment's."""
+    """Return the timestamp in a segment name, or None if the name is invalid."""
     match = _NAME.fullmatch(name)
     return parse_time(match[1]) if match else None
 
@@ -158,7 +158,7 @@ def is_overdue(last_ms: int) -> bool:
 
 
 def has_stopped(store: Store, names: Iterable[str]) -> bool:
-    """Return whether every recent archiver has recorded its stop. A deployment overlaps two."""
+    """Return whether all recent backup processes stopped cleanly. Two overlap in a rollout."""
     ordered = since(names, 0)
     if not ordered:
         return False
@@ -169,7 +169,7 @@ def has_stopped(store: Store, names: Iterable[str]) -> bool:
 
 
 def encode(value: Header | Block) -> bytes:
-    """Return a line of a segment."""
+    """Encode a header or block as one line of a segment."""
     return formats.encode(value) + b"\n"
 
 

@@ -1,4 +1,4 @@
-"""Stores the blocks of the journal as segments, from a thread of its own.
+"""Upload change log blocks as segments from a background thread.
 
 The journal logs job changes between two exports. A block has some changes of one queue, and a
 segment is one object in the store.
@@ -24,7 +24,7 @@ SEGMENT_SECONDS = 0.7
 """Minimum interval between segments. With the read pause, the delay stays below a second."""
 
 MAX_BUFFER_BYTES = 8 << 20
-"""When the buffer is this full, reading pauses. As much again may be uploading."""
+"""Reading pauses at this buffer size. Another buffer of the same size may be uploading."""
 
 RETRY_SECONDS = 2.0
 
@@ -44,7 +44,7 @@ class Uploader:
         self, store: Store, notify: Callable[[notices.Notice], None], after_ms: int
     ) -> None:
         self.store: Store = CachingStore(store)
-        """The destination. Reading the latest segments through it takes no request."""
+        """The destination store, which caches the latest segments to save requests."""
         self._notify = notify
         self._last_ms = after_ms
         self._writer = secrets.token_hex(3)
@@ -61,7 +61,7 @@ class Uploader:
         self._thread.start()
 
     def stamp(self, earliest_ms: int = 0) -> int:
-        """Return a time after that of every segment so far, and before that of the next."""
+        """Return a timestamp that sorts after all existing segments and before the next one."""
         with self._changed:
             self._last_ms = max(clock.now_ms(), self._last_ms + 1, earliest_ms)
             return self._last_ms
@@ -86,7 +86,7 @@ class Uploader:
             return self._stored >= ticket
 
     def is_alive(self) -> bool:
-        """Return whether its thread runs."""
+        """Return whether the upload thread is running."""
         return self._thread.is_alive()
 
     def close(self) -> None:

@@ -1,7 +1,8 @@
 """Finds lost jobs in export mode.
 
 The invariant: a job is lost if it was added, did not finish, was not removed by the application,
-and is not on the server. Where missed events leave that open, the job is kept with a doubt.
+and is not on the server. If missed events make this unclear, the job is kept and flagged as
+uncertain.
 
 accidents.py runs these steps:
 

@@ -31,7 +31,7 @@ from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import Queue
 
 GRACE_SECONDS = 7.0
-"""How much longer than it promises an archiver may take to catch up with the server."""
+"""Extra time, beyond its normal delay, that the backup process gets to catch up."""
 
 POLL_SECONDS = 0.25
 
@@ -73,17 +73,17 @@ def until_export(
     followed: Collection[Queue] = (),
     checkpoint: Checkpoint = lambda: None,
 ) -> Findings:
-    """Store the accidents between two exports.
+    """Detect and record the bulk deletions between two exports.
 
     Args:
-        store: Has the earlier export and its journal.
+        store: The store that contains the earlier export and its change log.
         base: The earlier export.
-        later: The state that the later export found when it began.
-        lines: Its lines.
-        server: The server, for the events that the journal lacks.
-        into: Where the accidents are stored.
-        followed: The queues whose events are in the journal up to the end of the later export.
-        checkpoint: Called between two steps; raises to cancel.
+        later: The server state at the start of the later export.
+        lines: The lines of the later export.
+        server: The live server, used for events missing from the change log.
+        into: The store to write the deletion records to.
+        followed: The queues whose events are logged up to the end of the later export.
+        checkpoint: Called between steps. It raises to cancel.
     """
     names = segments.stored_since(store, base.time_ms) if base.is_journaled or followed else []
 
@@ -113,10 +113,11 @@ def until_export(
 
 
 def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> Findings:
-    """Store the accidents between the newest export and the server's current state.
+    """Detect and record the bulk deletions since the newest export.
 
-    The source is compared in all databases, so that an accident has one name under any address,
-    and its archiver is given time to catch up. Another server may have only one database.
+    On the source server, all databases are compared so that a deletion's name does not depend on
+    the URL, and the backup process is given time to catch up. Any other server may have only one
+    database.
     """
     only_db = None if server.pairing.is_source else server.pairing.from_db
 
@@ -137,7 +138,7 @@ def until_now(store: Store, newest: Record, server: Paired, *, into: Store) -> F
 
 
 def _await_archiver(store: Store, table: JobTable, server: Paired) -> tuple[bool, Coverage]:
-    """Replay the journal up to the server's present state. Return whether it got there."""
+    """Replay the change log, and return whether it caught up with the server."""
     names = _replay_new(store, table)
     compared_ms = clock.now_ms()
     states = _states(table, server)
@@ -193,7 +194,7 @@ def _see_now(
 
 
 def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collection[Queue]:
-    """Wait for the ends of Bull's missing jobs. Return the queues that the journal covers."""
+    """Wait for late events of missing Bull jobs. Return the queues the change log covers."""
     seen_at = time.monotonic()
     stored = len(table.segments)
 
@@ -211,7 +212,7 @@ def _await_bull(store: Store, table: JobTable, *, is_running: bool) -> Collectio
 
 
 def _replay_new(store: Store, table: JobTable, *, only_bull: bool = False) -> list[str]:
-    """Replay new segments, or only their blocks for Bull queues. Return the names of all."""
+    """Replay new segments, optionally for Bull queues only, and return all segment names."""
     names = segments.stored_since(store, table.base.time_ms)
     new = [name for name in names if name not in table.segments]
     for segment in folded(segments.read(store, new)):

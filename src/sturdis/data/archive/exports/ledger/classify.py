@@ -1,7 +1,7 @@
 """Groups the jobs that are missing from a queue by what deleted them.
 
-The invariant: a missing job ends up in at most one group. If it may have run or may have been
-removed on purpose, it carries a doubt, which decides whether a restore includes it by default.
+The invariant: a missing job ends up in at most one group. If it may have run or been removed on
+purpose, it is flagged with a `Doubt`, which determines whether it is restored by default.
 
 There are two steps. First, each job gets a `Cause` from its own events. Then the queue as a whole
 decides which `Kind` of deletion each cause was. For example, one job that vanished without an event
@@ -28,7 +28,7 @@ from sturdis.text.logs import Logger
 logger = Logger(__name__)
 
 TEMPORARY_MS = 600_000
-"""The age up to which a queue may be a temporary one."""
+"""The maximum age at which a queue may be considered temporary."""
 
 
 class ServerEvidence(NamedTuple):
@@ -36,23 +36,23 @@ class ServerEvidence(NamedTuple):
 
     now_ms: int
     reset: Kind
-    """The kind of accident to report if this queue was deleted."""
+    """The kind of bulk deletion to report if this queue was deleted."""
     progress: Progress | None
     """The queue's current counters; None if it no longer exists."""
     removals: int | None = 0
-    """Jobs that left a list one by one, besides those seen to end; None if INFO does not say."""
+    """Single-job list removals not explained by finished jobs, or None if INFO lacks the data."""
 
 
 @dataclass
 class MissingJobs:
-    """The jobs that one accident took from one queue."""
+    """The jobs removed from one queue by a single bulk deletion."""
 
     doubts: dict[int, Doubt] = field(default_factory=dict)
-    """For each job's serial number in the table, the reason to doubt that it needs a restore."""
+    """Maps each job's serial number to the reason it may not need restoring."""
     untraced: set[int] = field(default_factory=set)
-    """Those that are `JobLine.is_untraced`."""
+    """The serial numbers of jobs to flag with `JobLine.is_untraced`."""
     lost: int = 0
-    """Unfinished jobs that did not run, or that the accident certainly took."""
+    """The number of unfinished jobs that did not run or were definitely deleted."""
     restored: int = 0
     """How many of `lost` have been restored already."""
     parents: int = 0
@@ -60,7 +60,7 @@ class MissingJobs:
     delayed: int = 0
     """How many of `lost` were delayed."""
     offered: int = 0
-    """Further jobs that had not completed, and raise no alarm: they had failed, or may have run."""
+    """Additional restorable jobs that trigger no alert because they failed or may have run."""
     unsaved: int = 0
     """Further lost jobs, whose content was never read."""
     noticed_ms: int = 0
@@ -154,7 +154,7 @@ def _group_by_cause(table: JobTable, entry: QueueEntry, server: ServerEvidence) 
 def _deletions_of_emptied_queue(
     table: JobTable, entry: QueueEntry, server: ServerEvidence
 ) -> set[Gap]:
-    """Return the obliterates before which workers may have finished all of the queue's jobs."""
+    """Return the obliterates that may have happened after workers emptied the queue."""
     if server.reset != "obliterate" or entry.is_bull:
         return set()
     deletions = set()
@@ -164,7 +164,7 @@ def _deletions_of_emptied_queue(
         if not gap.took_jobs:
             continue
         counts = table.select(entry, "state, count(*)", condition, previous_step, gap.step)
-        # The server's count includes retries in all queues, so it only excuses a temporary queue.
+        # The server's count includes retries in all queues, so only trust it for temporary queues.
         unseen_ends = 0
         was_deleted_before = previous_step > 0
         if was_deleted_before or gap.time_ms - entry.created_ms < TEMPORARY_MS:
@@ -176,7 +176,7 @@ def _deletions_of_emptied_queue(
 
 
 def _absent(table: JobTable, entry: QueueEntry) -> Iterator[_Row]:
-    """Yield the jobs that are in no state on the server, and the unfinished restored ones."""
+    """Yield the jobs missing from the server's state lists, plus unfinished restored jobs."""
     is_restored = f"mark != '' AND state NOT IN {FINISHED}"
     is_job = f"is_early AND state NOT IN {(ORPHANED, SUPERSEDED)}"
     condition = f"{is_job} AND (presence != 'present' OR {is_restored})"
@@ -239,7 +239,7 @@ def _cause_of_unfinished(
     cause, may_have_run = verdicts.judge(absence, entry.gaps)
     if cause in ("reset", "rollback"):
         side = _locate(row, job, entry)
-        # The server came back with it, so the application has run or removed it since.
+        # The job survived the restart, so the application has since run or removed it.
         if side == "kept":
             return "removed", False
         if side == "unknown" and absence.is_due and not entry.is_paused:
@@ -253,7 +253,7 @@ def _cause_of_unfinished(
 
 
 def _locate(row: _Row, job: JobLine | None, entry: QueueEntry) -> Side | None:
-    """Return whether a restarted server came back with a job of Bull; None for any other job."""
+    """Return whether a Bull job survived a server restart, or None if not applicable."""
     if job is None or entry.cutoff is None or row.scheduler or row.mark:
         return None
     number, timestamp = identify_job(job)
@@ -331,14 +331,14 @@ def _is_restored(row: _Row, entry: QueueEntry) -> bool:
         return True
     if not row.mark:
         return False
-    # It was restored and is gone again. That is fine if it can have run without our seeing it.
+    # The job was restored and is gone again, which is fine if it could have run unobserved.
     return entry.is_bull or any(gap.is_blind for gap in entry.gaps if not gap.took_jobs)
 
 
 def _kinds_of_causes(
     table: JobTable, entry: QueueEntry, server: ServerEvidence, causes: _Causes
 ) -> dict[Cause, Kind]:
-    """Decide which kind of deletion each cause was. A drain adds the unseen jobs to the lost."""
+    """Map each cause to a kind of deletion. After a drain, jobs due in a gap count as lost."""
     unseen = causes.of("unseen")
     due_in_gap = Counter(unseen.doubts.values())["may_have_run"]
     kinds: dict[Cause, Kind] = {
@@ -362,7 +362,7 @@ def _kinds_of_causes(
     if entry.is_bull and causes.of("unplaced").lost:
         kinds["silent"] = "drain"
 
-    # A drain also takes the jobs that were due during a gap, unless they had already run.
+    # A drain also removes the jobs that were due during a gap, unless they had already run.
     if kinds["silent"] == "drain":
         kinds["unplaced"] = "drain"
         kinds["unseen"] = "drain"
@@ -450,7 +450,7 @@ def _has_fewer_events(entry: QueueEntry, now: Progress | None, gone: int) -> boo
 def _group_by_kind(
     groups: Mapping[Cause, MissingJobs], kinds: Mapping[Cause, Kind]
 ) -> dict[Kind, MissingJobs]:
-    """Merge the groups of the causes that turned out to be of one kind."""
+    """Merge the groups whose causes map to the same kind of deletion."""
     by_kind: dict[Kind, MissingJobs] = defaultdict(MissingJobs)
     for cause, group in groups.items():
         kind = kinds[cause]

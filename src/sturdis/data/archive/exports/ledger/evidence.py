@@ -1,4 +1,4 @@
-"""Updates a table from the server: the events after the journal, and the jobs that exist.
+"""Update a job table with the server's latest events and existing jobs.
 
 Only plain read commands are used. Every function raises `RefusedError` if one is refused.
 """
@@ -93,7 +93,8 @@ def note_counters(
     # A deletion leaves no exported job behind, but a rollback can.
     kind = "rollback" if has_survivor(table, entry) else "reset"
 
-    # The journal has already recorded it. In Bull, it cannot tell which of the two it was.
+    # The change log already recorded the gap, but for Bull it cannot distinguish a deletion from a
+    # rollback.
     if any(gap.took_jobs for gap in entry.gaps):
         if entry.is_bull:
             entry.gaps = [gap._replace(kind=kind) if gap.took_jobs else gap for gap in entry.gaps]
@@ -110,7 +111,7 @@ def note_counters(
 def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> bool:
     if now is None:
         return True
-    # A generated id is given out twice only if the counter fell.
+    # A generated ID is only reused if the counter decreased.
     is_generated = "NOT id GLOB '*[^0-9]*' AND instr(line, CAST('jobId' AS BLOB)) = 0"
     if table.select(entry, "1", f"is_displaced AND {_OPEN} AND {is_generated} LIMIT 1").fetchone():
         return True
@@ -118,9 +119,10 @@ def _was_set_back(table: JobTable, entry: QueueEntry, now: Progress | None) -> b
 
 
 def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collection[Queue]) -> None:
-    """Extend a flush or a restart to the queues of a database that have no events to show it.
+    """Mark queues without events as reset if a flush or restart emptied their database.
 
-    Only their id counters could, but new jobs or a restore soon raise a counter again.
+    Their ID counters are the only direct evidence, and new jobs or a restore soon increase those
+    again.
     """
     if any(entry.is_unchanged or has_survivor(table, entry) for entry in entries):
         return
@@ -140,14 +142,14 @@ def note_wipe(table: JobTable, entries: Sequence[QueueEntry], followed: Collecti
 
 
 def _is_untouched_since_restore(entry: QueueEntry) -> bool:
-    """Return whether a BullMQ queue had jobs but never an event, as a restore leaves it."""
+    """Return whether a BullMQ queue had jobs but no events, as is the case after a restore."""
     if entry.major <= BULL or entry.cursor or entry.gaps:
         return False
     return entry.exported is not None and entry.exported.jobs > 0
 
 
 def has_survivor(table: JobTable, entry: QueueEntry) -> bool:
-    """Return whether the server has kept a job of the export, or from before a restart."""
+    """Return whether any exported or pre-restart job still exists on the server."""
     # Only a restart's gap is exact. Bull's deletions are noticed after later jobs have been read.
     step = table.restart.find_step(entry) if table.restart else 0
     is_older = "(is_exported OR (step BETWEEN 1 AND ? AND timestamp IS NOT NULL))"
@@ -169,7 +171,7 @@ def see_export(
 def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> QueueState | None:
     """Mark the jobs that the server has, and return the queue's state.
 
-    The table must have caught up just before.
+    Call `catch_up` immediately before this function.
     """
     # Finished jobs matter only if something other than retention may have deleted them.
     needs_finished = entry.cleaned or entry.gaps or _is_untouched_since_restore(entry)
@@ -190,10 +192,10 @@ def see_server(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> 
             finished += _see_hashes(table, entry, link, queue, identities)
     _apply_new_events(table, entry, link, queue)
 
-    # More hashes than entries in the states means that some jobs are in no state.
+    # If there are more job hashes than list and set entries, some jobs are orphaned.
     (hashes,) = table.select(entry, "count(*)", f"{_OPEN} AND presence = 'present'").fetchone()
     in_states = unfinished(state.counts) if state else 0
-    # A drain that meets a scheduler's job cuts it from the list, and leaves a deleted id instead.
+    # A drain can drop a scheduler's job from the list and leave a deleted job's ID in its place.
     may_hide_one = any(entry.present_schedulers) and table.has_absent(entry)
     if may_hide_one or hashes - finished > in_states:
         _find_orphans(table, entry, link, queue)
@@ -227,7 +229,7 @@ def _see_hashes(
     queue: Queue,
     jobs: list[tuple[bytes, bytes | None]],
 ) -> int:
-    """Mark the jobs whose hashes exist, also under a new id; return how many have finished."""
+    """Mark jobs that exist under their old or new ID, and return the number finished."""
     finished = 0
     renamed = [(b"%s-%s" % (job, timestamp), timestamp) for job, timestamp in jobs if timestamp]
     for candidates in (jobs, renamed if entry.gaps else []):
@@ -242,7 +244,7 @@ def _see_hashes(
 
 
 def _find_orphans(table: JobTable, entry: QueueEntry, link: Link, queue: Queue) -> None:
-    """Find orphaned jobs, whose hashes are in no state, as after the deletion of a list."""
+    """Find jobs that have a hash but are not in any state list or set."""
     table.update(entry, "presence = 'unplaced'", f"{_OPEN} AND presence = 'present'")
     for _walk in range(_WALKS):
         for ids in _ids_in_states(link, queue, with_finished=entry.is_bull):
@@ -263,7 +265,7 @@ def _ids_in_states(link: Link, queue: Queue, *, with_finished: bool) -> Iterator
 
 
 def _see_schedulers(entry: QueueEntry, link: Link, queue: Queue) -> None:
-    """Record the schedulers that exist: a restarted application adds them again by itself."""
+    """Record the existing schedulers, since an application re-creates them on restart."""
     if not entry.gaps:
         return
     for members in reader.scan_members(link, queue.key(b"repeat")):

@@ -1,4 +1,4 @@
-"""Decides whether an event belongs to the job that had its ID so far, or to a new one."""
+"""Determine whether an event belongs to an existing job or a new job reusing its ID."""
 
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ from sturdis.model.bullmq.text import to_bytes
 
 CERTAINLY = 1
 PRESUMABLY = 2
-"""Values of `is_displaced`. It is certain if the other job's timestamp was read."""
+"""Values of `is_displaced`. ID reuse is confirmed if the new job's timestamp was read."""
 
 
 class IdOwner(NamedTuple):
@@ -26,15 +26,15 @@ class IdOwner(NamedTuple):
 
 
 class Restart(NamedTuple):
-    """What is known about a server process that has replaced the exported one."""
+    """Details of a server restart or failover since the last export."""
 
     earliest_ms: int = 0
-    """It was not running before this time."""
+    """The earliest time at which the new server process could have started."""
     is_empty: bool = False
-    """Whether it is known to have started without any key."""
+    """Whether the server is known to have started with no keys."""
 
     def find_step(self, entry: QueueEntry) -> int:
-        """Return the step of the gap that it has left in a queue; 0 if there is none yet."""
+        """Return the step of the event gap caused by the restart, or 0 if there is none yet."""
         return next((gap.step for gap in entry.gaps if gap.time_ms >= self.earliest_ms), 0)
 
 
@@ -53,7 +53,7 @@ def is_new_job(entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
 
 
 def contradicts(change: Change, job: JobLine, restart: Restart) -> bool:
-    """Return whether a message of Bull cannot be about a job from before a restart."""
+    """Return whether a Bull event is inconsistent with a job from before a restart."""
     if change.fields:
         return change.fields["timestamp"] != job.fields["timestamp"]
     if restart.is_empty and restart.earliest_ms:

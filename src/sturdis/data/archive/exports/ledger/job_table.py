@@ -61,7 +61,7 @@ CREATE TABLE others (queue, kind, name, line, PRIMARY KEY (queue, kind, name));
 - `place`: as in `Change`.
 - `rank`: orders the waiting jobs that were seen in their list. The others follow, by `step`.
 
-`children` has what parents have said of single children since they were last read whole.
+`children` holds the status changes of individual children since their parent was last read in full.
 """
 
 SUPERSEDED = "superseded"
@@ -71,7 +71,7 @@ OVER = (*FINISHED, ORPHANED, SUPERSEDED)
 """States in which a job is not expected to run."""
 
 _RDOF = rb"\"rdof\":true"
-"""That option of a child, in its encoded line."""
+"""The `removeDependencyOnFailure` option as it appears in an encoded job line."""
 
 _CURRENT = """
 SELECT serial, timestamp, event, step, is_exported, state FROM jobs
@@ -104,7 +104,7 @@ class JobTable:
         """The file id that a restore writes into its marks for jobs from this table."""
         self.step = 0
         self.restart: identity.Restart | None = None
-        """Set before a replay if another server process answers than at the export."""
+        """Set before a replay if the server process has changed since the export."""
         self.segments: set[str] = set()
         for state in (state for state in base.queues if self._covers(state.name)):
             entry = self.entry(state.name)
@@ -155,7 +155,7 @@ class JobTable:
                 entry.last_id = line.last_id
                 entry.settings = line.settings
                 entry.is_paused = line.is_paused
-            # A deduplication key without an expiry returns with its job.
+            # A deduplication key without an expiry is restored along with its job.
             elif not isinstance(line, KeyLine) or line.expires or not line.key.startswith("de:"):
                 self._put_other(entry, line, content)
 
@@ -177,7 +177,7 @@ class JobTable:
                     self.note_gap(entry, "unsubscribed", segment.time_ms)
         self.lag_ms = 0
         for block in (block for block in segment.blocks if self._covers(block.name)):
-            # The export has superseded it. If it shows a restart, that would count a second time.
+            # The export supersedes this block. Applying it could count a restart twice.
             if block.time_ms < self.base.time_ms and not block.is_of_bull:
                 continue
             self.apply(block, is_early=is_early)
@@ -192,7 +192,7 @@ class JobTable:
         entry.gaps.append(Gap(kind, self.step, time_ms, is_blind, pace))
 
     def apply(self, block: Block, *, is_early: bool = True) -> None:
-        """Apply the next changes of a queue. Those that were applied before have no effect."""
+        """Apply a block of changes to a queue, ignoring changes that were already applied."""
         entry = self.entry(block.name)
         if entry.is_unchanged:
             if block.gap or order(block.cursor) > order(entry.cursor):
@@ -217,7 +217,7 @@ class JobTable:
         self._apply_reads(entry, block)
 
     def _without_passed(self, entry: QueueEntry, changes: Sequence[Change]) -> Sequence[Change]:
-        """Count the jobs that were added and completed at once. One query serves them all."""
+        """Count and filter out jobs that were added and completed within a single read."""
         passed = {change.id for change in changes if _has_passed(change)}
         passed.difference_update(change.id for change in changes if not _has_passed(change))
         ids = ", ".join(f"x'{to_bytes(job).hex()}'" for job in passed)
@@ -230,7 +230,7 @@ class JobTable:
         return bool(self._run(_CURRENT, (entry.number, to_bytes(change.id))).fetchone())
 
     def _apply_reads(self, entry: QueueEntry, block: Block) -> None:
-        """Apply what was read besides the jobs."""
+        """Apply a block's job order, child statuses, deduplication keys and schedulers."""
         common = self._line_fields(entry)
         self.step += len(block.front)
         ranked = enumerate(map(to_bytes, block.front), start=-self.step)
@@ -300,10 +300,10 @@ class JobTable:
     def _is_new_job(self, entry: QueueEntry, change: Change, owner: IdOwner) -> bool:
         if identity.is_new_job(entry, change, owner):
             return True
-        # Bull's counter may have fallen in a restart, and caught up before anybody read it.
+        # Bull's ID counter may have dropped in a restart and recovered before it was next read.
         if not (entry.is_bull and self.restart and owner.step < self.restart.find_step(entry)):
             return False
-        # A job that was added during the gap shows only by its end, like one that has survived.
+        # A job added during the gap is only seen when it finishes, just like a surviving job.
         has_counter_fallen = self._last_accident(entry) > owner.step
         if has_counter_fallen and change.id.isdecimal() and not change.fields:
             return True
@@ -311,7 +311,7 @@ class JobTable:
         return job is not None and identity.contradicts(change, job, self.restart)
 
     def _owner(self, entry: QueueEntry, change: Change) -> IdOwner | None:
-        """Return the known job that has the id of a change."""
+        """Return the job that currently owns the change's ID, if any."""
         job = to_bytes(change.id)
         row = self._run(_CURRENT, (entry.number, job)).fetchone()
         # A restore emits no `added` event, and may have used the old id or a new one.
@@ -324,7 +324,7 @@ class JobTable:
         if change.added or change.state == "removed" or entry.name not in self._with_open_loss:
             return False
         if change.id.rpartition("-")[2].isdecimal() and not change.id.isdecimal():
-            return True  # `ID-TIMESTAMP`, or a custom id: neither is given to other work
+            return True  # `ID-TIMESTAMP` or a custom ID: neither is reused for a different job
         exported = entry.exported.progress.last_event if entry.exported else ""
         since = exported or f"{self.base.time_ms + self.base.took_ms}-0"
         is_later = order(change.event) > order(since)
@@ -333,7 +333,7 @@ class JobTable:
     def _reclaimed(self, entry: QueueEntry, job: bytes, change: Change) -> Any:
         """Return the row of a lost job that was restored under its original id, or None.
 
-        A newer job had that id, and has completed since. So further events are the lost job's.
+        A newer job used the ID and has since completed, so later events belong to the lost job.
         """
         if not entry.gaps or change.state == "removed":
             return None
@@ -363,7 +363,7 @@ class JobTable:
         job = to_bytes(change.id)
         scheduler = scheduler_of(job) if change.added else b""
         if scheduler and change.place is None and change.state in ("waiting", "delayed"):
-            # It was not read, so nothing says which job it has replaced.
+            # The job was not read, so it is unknown which job it replaced.
             self._supersede(entry, "scheduler = ? AND state = 'delayed'", scheduler)
         columns = "queue, id, scheduler, state, step, is_early"
         query = f"INSERT INTO jobs ({columns}) VALUES (?, ?, ?, ?, ?, ?)"  # noqa: S608
@@ -383,7 +383,7 @@ class JobTable:
             return
         fields = change.fields or {}
         parts = change.parts or {}
-        # A read that came after an accident may have found another job under this id.
+        # A read after a bulk deletion may have returned a different job with this ID.
         is_read = bool(fields) and timestamp in (None, to_bytes(fields["timestamp"]))
         place = change.place if is_read else None
         self._run(
@@ -426,7 +426,7 @@ class JobTable:
         )
 
     def see_marks(self, entry: QueueEntry, marks: Mapping[tuple[bytes, bytes], str]) -> None:
-        """Record what restores have done with jobs, by id and timestamp."""
+        """Record the restore status of jobs, keyed by ID and timestamp."""
         query = "UPDATE jobs SET mark = ? WHERE queue = ? AND id = ? AND timestamp = ?"
         self._run_many(query, [(mark, entry.number, *job) for job, mark in marks.items()])
 
@@ -446,14 +446,15 @@ class JobTable:
         return int(self.select(entry, "count(*)", condition).fetchone()[0])
 
     def has_absent(self, entry: QueueEntry, condition: str = "1") -> bool:
-        """Return whether an unfinished job is missing that meets a condition in SQL."""
+        """Return whether any unfinished job matching the SQL condition is missing."""
         is_gone = f"is_early AND presence = '' AND NOT is_removed AND state NOT IN {OVER}"
         return bool(self.select(entry, "1", f"{is_gone} AND {condition} LIMIT 1").fetchone())
 
     def other_lines(self, entry: QueueEntry, *, is_removal: bool) -> Iterator[QueuePart]:
         """Yield a queue's schedulers, keys and settings, in the order of an export.
 
-        A scheduler whose next job was removed counts as removed too, and needs `is_removal`.
+        A scheduler whose next job was removed also counts as removed, and is only included if
+        `is_removal` is true.
         """
         is_removed = "id = ? AND is_removed AND NOT is_displaced"
         query = "SELECT line FROM others WHERE queue = ? ORDER BY kind != 'scheduler', rowid"
@@ -479,9 +480,9 @@ class JobTable:
         )  # fmt: skip
 
     def keep_schedulers_going(self, entry: QueueEntry) -> None:
-        """Bring back the last job of schedulers that an accident took before they were read again.
+        """Requeue the last job of each scheduler that was deleted before it could be re-read.
 
-        Such a scheduler is saved with the time of that job, and only it makes the scheduler go on.
+        Such a scheduler is saved with that job's due time, so it only resumes if that job runs.
         """
         condition = f"""
             id = ? AND state IN {("completed", SUPERSEDED)} AND presence = '' AND mark = ''
@@ -518,7 +519,7 @@ class JobTable:
         return rules.with_results(job, dict(self._results(entry, job)))
 
     def _with_children(self, entry: QueueEntry, parent: JobLine) -> JobLine:
-        """Return a job with what it has said of single children since it was read."""
+        """Return the parent job with all child status changes since it was last read."""
         query = "SELECT content FROM children WHERE db = ? AND parent = ? ORDER BY rowid"
         rows = self._run(query, (entry.name.db or 0, entry.name.key(to_bytes(parent.id))))
         if not (children := [formats.decode(content, Child) for (content,) in rows]):
@@ -568,7 +569,7 @@ class JobTable:
         return job
 
     def _results(self, entry: QueueEntry, parent: JobLine) -> Iterator[tuple[str, str]]:
-        """Yield the awaited children that completed unread, with their return values."""
+        """Yield the key and return value of each child that completed after the parent was read."""
         if not parent.dependencies:
             return
         for child_entry in self.entries.values():

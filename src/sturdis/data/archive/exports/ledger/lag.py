@@ -1,4 +1,4 @@
-"""Measures what an accident would take now, by comparing the stored journal with the server."""
+"""Measure backup lag by comparing the stored change log with the server."""
 
 from collections.abc import Collection, Sequence
 from typing import Literal
@@ -24,21 +24,21 @@ REASONS: dict[Cause, str] = {
 
 
 class Lag(Struct, frozen=True):
-    """A queue that has changes which are not stored."""
+    """A queue with changes that are not backed up yet."""
 
     queue: Queue
     since_ms: int
-    """All that happened before this time is stored."""
+    """All changes before this time are backed up."""
     cause: Cause
     is_late: bool = False
-    """Whether a working archiver would have stored them by now."""
+    """Whether a healthy backup process would have stored the changes by now."""
 
 
 class Coverage(Struct, frozen=True):
-    """How much of the server's queues is stored."""
+    """How completely the server's queues are backed up."""
 
     compared_ms: int = 0
-    """What the `queues` had at this time is stored, except for the `lags`; 0 if not compared."""
+    """The time up to which `queues` are backed up, except for `lags`, or 0 if not compared."""
     queues: Collection[Queue] = ()
     lags: Sequence[Lag] = ()
 
@@ -49,7 +49,7 @@ class Coverage(Struct, frozen=True):
 
 
 def of_journal(entry: QueueEntry, base: Record, server: QueueState, time_ms: int) -> Lag | None:
-    """Return how far a queue's journal is behind the state that the server had at a time."""
+    """Return how far a queue's change log lags behind the server state at `time_ms`."""
     progress = server.progress
     read_ms = entry.read_ms or base.time_ms
     has_events = bool(progress.first_event) or entry.is_bull
@@ -62,7 +62,7 @@ def of_journal(entry: QueueEntry, base: Record, server: QueueState, time_ms: int
         return None
     if not has_events:
         return Lag(entry.name, base.time_ms, "no_events")
-    # Bull's counter also rises for a duplicate, which nothing announces.
+    # Bull also increments its counter for a duplicate job, without publishing an event.
     is_late = is_behind and base.is_journaled and not entry.is_bull
     if has_gap:
         return Lag(entry.name, base.time_ms, "gap", is_late)
@@ -70,13 +70,13 @@ def of_journal(entry: QueueEntry, base: Record, server: QueueState, time_ms: int
 
 
 def of_jobs(table: JobTable, entry: QueueEntry, step: int, idle: QueueState | None) -> Lag | None:
-    """Return a lag if the server has unfinished jobs whose data the store lacks.
+    """Return the lag if the data of any unfinished job is missing from the backup.
 
     Args:
-        table: Has caught up with the server's events.
-        entry: The queue.
-        step: The table's step at the end of the stored journal.
-        idle: The queue's state, if it has not changed during the comparison.
+        table: The job table, which must be up to date with the server's events.
+        entry: The queue to check.
+        step: The table's step at the end of the stored change log.
+        idle: The queue's state, if it did not change during the comparison.
     """
     is_open = f"NOT is_removed AND state NOT IN {OVER}"
     has_no_data = f"{is_open} AND line IS NULL AND presence = 'present' AND step <= ? LIMIT 1"

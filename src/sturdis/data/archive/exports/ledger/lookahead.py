@@ -1,6 +1,7 @@
-"""Folds the changes of jobs that complete soon, as if one read had seen them all.
+"""Collapse the changes of short-lived jobs into a single change per job.
 
-Most jobs of a busy queue do, and a row for each would take most of the time of a comparison.
+Most jobs in a busy queue are short-lived, and inserting a row for each would dominate the
+comparison time.
 """
 
 from collections import defaultdict, deque
@@ -11,17 +12,17 @@ from sturdis.model.bullmq.changes import Change
 from sturdis.model.bullmq.queues import Queue
 
 MAX_CHANGES, MAX_SEGMENTS = 10_000, 4
-"""How much is held back. Changes with a job's data take memory."""
+"""Limits on the lookahead buffer, since changes that include job data use memory."""
 
 _DROPPED = ""
-"""The state of a change that a later one includes."""
+"""The state assigned to a change that was merged into a later one."""
 
 _Open = dict[str, list[Change]]
 """The changes of each new job that has not completed, by its id."""
 
 
 def folded(segments: Iterable[Segment]) -> Iterator[Segment]:
-    """Yield segments without the earlier changes of the jobs that complete in the next ones."""
+    """Yield segments, dropping the earlier changes of jobs that complete shortly afterwards."""
     held: deque[Segment] = deque()
     changes = 0
     open_jobs: dict[Queue, _Open] = defaultdict(dict)
@@ -44,7 +45,7 @@ def _count(segment: Segment) -> int:
 
 
 def _fold(block: Block, open_jobs: _Open) -> None:
-    if block.gap or block.is_of_bull:  # an id may now be another job's
+    if block.gap or block.is_of_bull:  # IDs may have been reused
         open_jobs.clear()
     for change in () if block.is_of_bull else block.changes:
         if change.added:

@@ -1,7 +1,8 @@
 """Handles jobs that were restored, and then lost again before any export had them.
 
-A restore emits no event, and the second accident erases the restore's marks. Without this, the
-first loss would seem open, and restoring it again would repeat the jobs that have run since.
+A restore emits no event, and the second deletion erases the restore markers. Without this module,
+the first loss would appear unresolved, and restoring it again would repeat jobs that have since
+run.
 """
 
 from collections.abc import Iterator, Mapping
@@ -23,9 +24,9 @@ from sturdis.model.bullmq.text import to_bytes
 
 
 def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> None:
-    """Add the restored jobs of open losses to the table, if their queue had another accident.
+    """Add previously restored jobs to the table if their queue lost data again.
 
-    This comes after all events, and before the jobs that are present are marked.
+    Call this after applying all events and before marking jobs as present.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -45,7 +46,8 @@ def adopt(store: Store, table: JobTable, now: Mapping[Queue, QueueState]) -> Non
             except ArchiveError as error:
                 if error.code == "archive.store":
                     raise
-                # Its file was accepted and pruned, or `verify` reports the damage.
+                # The loss was acknowledged and its file pruned, or the file is damaged, which
+                # `verify` reports.
 
 
 def _had_accident(entry: QueueEntry, now: QueueState | None) -> bool:
@@ -77,7 +79,7 @@ def _row_of(table: JobTable, entry: QueueEntry, job: JobLine) -> tuple[int, byte
 def _is_known(table: JobTable, entry: QueueEntry, line: QueuePart) -> bool:
     """Return whether the change log shows that a job was restored after the export."""
     row = _row_of(table, entry, line) if isinstance(line, JobLine) else None
-    # An exported job is from a restore that left out the others, since the loss is still open.
+    # The loss is still open, so an exported job must come from a partial restore.
     condition = "serial = ? AND NOT is_exported"
     return row is not None and table.select(entry, "1", condition, row[0]).fetchone() is not None
 
@@ -90,7 +92,7 @@ def _add_to_table(table: JobTable, entry: QueueEntry, lines: Iterator[QueuePart]
                 table.load([(line, b"")])
         elif (row := _row_of(table, entry, line)) is None:
             table.load([(line, export_format.encode(line))], is_exported=False)
-        elif row[1] is None:  # the events know it, but not its content
+        elif row[1] is None:  # the job has events, but its data was never read
             changes = "id = ?, timestamp = ?, line = ?, is_parent = ?"
             identity = map(to_bytes, (line.id, line.fields["timestamp"]))
             content = (export_format.encode(line), bool(line.dependencies))

@@ -1,4 +1,4 @@
-"""Finds the jobs that seem to have run, or to be fine, after only some keys were deleted.
+"""Detect jobs that look completed or intact but had some of their keys deleted.
 
 An eviction deletes single keys, and a drain can leave ids in the wait list. Workers go on with what
 remains. Every function raises `RefusedError` if a read is refused.
@@ -94,7 +94,7 @@ def see_stopped_schedulers(table: JobTable, entry: QueueEntry, link: Link, queue
     changes = "state = 'delayed', place = NULL, detail = ?, step = max(step, 1), presence = ''"
     for scheduler, live in zip(schedulers, stuck.due_times(link, queue, schedulers), strict=True):
         due = int(float(scheduler.next))
-        # A scheduler that still points to a job which has run was given only its stub.
+        # If the scheduler still points to a job that has run, that job ran without its data.
         is_stopped = "1" if live is None else "presence = 'traceless'"
         for job in next_job_ids(to_bytes(scheduler.id), due) if live in (None, due) else ():
             table.update(

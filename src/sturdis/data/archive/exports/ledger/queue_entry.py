@@ -1,4 +1,4 @@
-"""What the job table knows about a queue as a whole."""
+"""Per-queue state of the job table."""
 
 from collections import deque
 from collections.abc import Mapping
@@ -42,25 +42,25 @@ class QueueEntry:
     present_schedulers: set[bytes] = field(default_factory=set)
     unscheduled: set[str] = field(default_factory=set)
     held: dict[str, tuple[str, list[str]]] = field(default_factory=dict)
-    """As in `Block`."""
+    """Jobs deferred by deduplication, in the same format as in `Block`."""
     has_evictions: bool = False
     """Whether the server has evicted any keys since the export."""
     evicted_after: str | None = None
     """The last event before keys were first seen to be evicted."""
     read_ms: int = 0
-    """When the journal last read changes of its jobs; 0 if it has not."""
+    """The time job changes were last read from this queue, or 0 if never."""
     newest_id: int = 0
-    """In Bull, the id that was generated last, as far as the journal shows."""
+    """For Bull, the most recently generated job ID in the change log."""
     ends: int = 0
-    """How many jobs the journal has seen end."""
+    """The number of finished jobs recorded in the change log."""
     ends_by_read: deque[int] = field(default_factory=lambda: deque(maxlen=PACED_READS))
-    """The jobs that ended in each of the last reads that saw a worker."""
+    """The number of jobs that finished in each recent read with worker activity."""
     pace: int = 0
-    """How many jobs can have ended by the next read. Those that were just added always can."""
+    """The maximum number of jobs that could finish by the next read, including all new jobs."""
     has_marks: bool = False
-    """Whether any restore has written to it."""
+    """Whether any jobs have been restored to this queue."""
     cutoff: Cutoff | None = None
-    """For Bull after a restart, which jobs the server can have come back with."""
+    """For Bull, the bounds on which jobs could have survived a restart."""
     kept_number: int = 0
     """With a `cutoff`, the restarted server cannot have generated any ID below this one."""
     sampled_events: list[str] = field(default_factory=list)
@@ -73,7 +73,7 @@ class QueueEntry:
 
     @property
     def created_ms(self) -> float:
-        """When the exported queue got its first job; 0 if unknown, and infinite for a newer one."""
+        """The time of the queue's first job: 0 if unknown, or infinity if after the export."""
         return float("inf") if self.exported is None else self.exported.progress.created_ms
 
     @property
@@ -85,10 +85,10 @@ class QueueEntry:
         """Apply a block's BullMQ version, queue settings, pause state and held-back jobs."""
         if block.major is not None:
             self.major = block.major
-        # Keep the settings from before it.
+        # After a bulk deletion, keep the previous settings.
         had_accident = any(gap.took_jobs for gap in self.gaps)
         if block.settings is not None and not (had_accident and self.settings):
-            if not self.settings:  # later, events tell it sooner
+            if not self.settings:  # after the first read, events report the pause state sooner
                 self.is_paused = "paused" in block.settings
             # After an eviction, BullMQ creates the hash anew with a single field.
             was_evicted = "version" in self.settings and "version" not in block.settings
@@ -101,9 +101,10 @@ class QueueEntry:
             self.is_paused = block.is_paused
 
     def repeated_in(self, block: Block) -> set[str]:
-        """Return the events of a block that another archiver's blocks have covered already.
+        """Return the events in a block that another backup process already recorded.
 
-        If that one saw a job complete at once, the job has no row, and must not get one now.
+        If that process saw a job added and completed in one read, the job has no row and must not
+        get one.
         """
         if block.gap or self.gaps or order(block.after) >= order(self.cursor):
             return set()
@@ -112,7 +113,7 @@ class QueueEntry:
         return {event for event in events if exported < order(event) <= order(self.cursor)}
 
     def note_read(self, block: Block) -> None:
-        """Count what a block shows of the queue's producers and workers."""
+        """Update the producer and worker activity counters from a block."""
         if block.gap == "reset":
             self.ends_by_read.clear()
         if not block.changes:

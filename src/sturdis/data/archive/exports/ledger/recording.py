@@ -1,6 +1,6 @@
-"""Stores each accident like an export, as a file of its jobs and a record.
+"""Store each bulk deletion in export format, as a job file and a metadata record.
 
-So a restore needs neither the journal nor a search, however long ago the accident was.
+A restore then needs neither the change log nor a search, however old the deletion is.
 """
 
 from collections import Counter, defaultdict
@@ -41,18 +41,18 @@ _IN_LINE = "ORDER BY state = 'active' DESC, rank IS NULL, rank, step, serial"
 
 
 class Findings(Struct, frozen=True):
-    """The accidents, losses and journal gaps found since an export."""
+    """The bulk deletions, losses and change log gaps found since an export."""
 
     accidents: Sequence[Record] = ()
     losses: Sequence[Loss] = ()
-    """The accidents that took jobs which the user may want restored."""
+    """The deletions of jobs that the user may want to restore."""
     missed: Sequence[MissedEvents] = ()
     adopted: Collection[tuple[int, Queue]] = ()
     """(`export_ms`, queue) of restored losses whose jobs were lost again, now in `losses`."""
     hit: Collection[Queue] = ()
     """The queues that were deleted or rolled back."""
     coverage: Coverage = Coverage()
-    """Only a comparison with the live server measures it."""
+    """Only set when comparing against the live server."""
 
     def settle(self, recorded: Sequence[Loss], checked: Sequence[Loss]) -> tuple[Loss, ...]:
         """Return the `checked` losses with an updated list of the queues that are restored.
@@ -72,7 +72,7 @@ class Findings(Struct, frozen=True):
 
 
 class LaterState(Struct, frozen=True):
-    """A later state of the server."""
+    """The server state that an earlier export is compared against."""
 
     time_ms: int
     end_ms: int
@@ -80,7 +80,7 @@ class LaterState(Struct, frozen=True):
     queues: Mapping[Queue, QueueState]
     counters: Counters
     previous_ms: int
-    """The previous export's time. Accidents are named by it, one millisecond apart."""
+    """The previous export's time. Deletion records are named from it, 1 ms apart."""
     only_db: int | None = None
     """The only stored database that is compared with this state; None means all."""
 
@@ -94,7 +94,7 @@ def conclude(
     into: Store,
     followed: Collection[Queue],
 ) -> Findings:
-    """Group a table's missing jobs into accidents, and store each in `into`.
+    """Group a table's missing jobs by bulk deletion, and store each group in `into`.
 
     The jobs that the server still has must be marked in the table first. `accidents.until_export`
     describes the arguments.
@@ -123,7 +123,7 @@ def conclude(
     else:
         _find_drained(table, server)
 
-    # Store one accident for each kind: real losses first, in the order in which they were noticed.
+    # Store one record per kind of deletion, real losses first, in order of detection.
     by_kind = _missing_by_kind(table, by_queue)
     if "eviction" in by_kind and any(seen.reset == "obliterate" for seen in by_queue.values()):
         by_kind = _missing_by_kind(table, _as_evicted(by_queue))
@@ -153,7 +153,7 @@ def conclude(
 
 
 def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerEvidence]:
-    """Blame an eviction for the queues that look obliterated, as they do without their events."""
+    """Reclassify obliterates as evictions, since an evicted event stream looks the same."""
     return {
         name: seen._replace(reset="eviction") if seen.reset == "obliterate" else seen
         for name, seen in by_queue.items()
@@ -163,7 +163,7 @@ def _as_evicted(by_queue: Mapping[Queue, ServerEvidence]) -> dict[Queue, ServerE
 def _came_back(
     store: Store, table: JobTable, later: LaterState, server: Paired, kind: Kind
 ) -> CameBack:
-    """Return what the server had after this kind of accident, if it was a restart or failover."""
+    """Return whether a restart or failover left the server empty or with older data."""
     if kind == "restart":
         return "empty"
     if kind == "rollback" and restarts.has_own_data(store, table, later.queues.values(), server):
@@ -174,7 +174,7 @@ def _came_back(
 def _missing_by_kind(
     table: JobTable, by_queue: Mapping[Queue, ServerEvidence]
 ) -> dict[Kind, dict[Queue, MissingJobs]]:
-    """Return what each kind of accident took from each queue."""
+    """Group the missing jobs by kind of deletion and by queue."""
     by_kind: dict[Kind, dict[Queue, MissingJobs]] = defaultdict(dict)
     for name, entry in table.changed.items():
         for kind, group in classify.missing_jobs(table, entry, by_queue[name]).items():
@@ -197,7 +197,7 @@ def _find_drained(table: JobTable, server: Paired) -> None:
 
 
 def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
-    """Mark the jobs that ran without their data, and doubt those that may have."""
+    """Mark the jobs that ran, or may have run, without their data after an eviction."""
     traceless = {}
     unexplained = evictions
     for name, entry in table.changed.items():
@@ -223,7 +223,7 @@ def _find_evicted(table: JobTable, server: Paired, evictions: int) -> None:
 def _server_evidence(
     table: JobTable, later: LaterState, followed: Collection[Queue]
 ) -> dict[Queue, ServerEvidence]:
-    """Return what the server as a whole shows about the missing jobs of each queue."""
+    """Collect the server-wide evidence used to classify each queue's missing jobs."""
     before = table.base.counters
     after = later.counters
     has_restarted = table.restart is not None
@@ -252,7 +252,7 @@ def _server_evidence(
         reset = verdicts.kind_of_reset(
             has_restarted=has_restarted, flushes=flushes, took_database=took_database
         )
-        # The queues that are newer than the data which the server came back with are gone.
+        # Queues created after the data that the server reloaded are gone entirely.
         if master in rolled_back:
             reset = "rollback"
         for entry in entries:
@@ -263,7 +263,7 @@ def _server_evidence(
 
 
 def _went_back(table: JobTable, entry: QueueEntry) -> bool:
-    """Return whether a queue is in an earlier state. Right after a restore, it has no events."""
+    """Return whether a queue was rolled back, even if just restored and without events."""
     has_older_events = any(gap.kind == "rollback" for gap in entry.gaps)
     return has_older_events or (entry.was_reset and evidence.has_survivor(table, entry))
 
@@ -277,7 +277,7 @@ def _store(
     *,
     time_ms: int,
 ) -> Record:
-    """Store an accident's jobs and record, named by `time_ms`."""
+    """Store the jobs and record of a bulk deletion under the timestamp `time_ms`."""
     kind = accident.kind
     states = list[QueueState]()
 
@@ -310,7 +310,7 @@ def _lines(
     *,
     is_removal: bool,
 ) -> Iterator[QueuePart]:
-    """Yield the lines of an accident in the order of an export, and add its queues to `states`."""
+    """Yield a deletion's lines in export order, and append its queues to `states`."""
     counts: dict[Queue, Counter[str]] = {name: Counter() for name in groups}
     places = {name: _places(table, table.entries[name], group) for name, group in groups.items()}
     # Children come before their parents, as in an export; a flow is added from its root.
@@ -346,7 +346,7 @@ def _lines(
 
 
 def _places(table: JobTable, entry: QueueEntry, group: MissingJobs) -> dict[int, tuple[int, str]]:
-    """Return the rank of each lost job of a list, and the id of the job ahead, by its serial."""
+    """Map each lost job's serial number to its list position and the preceding job's ID."""
     places = {}
     ahead = ""
     columns = "serial, id, presence = 'present' AND state != 'active'"
@@ -360,7 +360,7 @@ def _places(table: JobTable, entry: QueueEntry, group: MissingJobs) -> dict[int,
 
 
 def _loss(record: Record, groups: Mapping[Queue, MissingJobs]) -> Loss | None:
-    """Return the loss of an accident; None if it took only completed or single jobs."""
+    """Build the loss for a deletion, or None if it only hit completed or individual jobs."""
     accident = record.accident
     if accident is None or accident.kind in ("remove", "del"):
         return None

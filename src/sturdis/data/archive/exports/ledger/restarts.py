@@ -1,4 +1,4 @@
-"""Works out what a restart or a failover did to the queues in a job table."""
+"""Determine how a restart or failover affected the queues in a job table."""
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
@@ -22,13 +22,13 @@ from sturdis.model.bullmq.events import order
 from sturdis.model.bullmq.queues import DELAY_UNIT, Queue
 
 SEARCHED_EXPORTS = 60
-"""With stock settings, a snapshot is up to an hour old, and there is at most an export a minute."""
+"""By default, a snapshot can be an hour old, and exports run at most once a minute."""
 
 CHECKED_EVENTS = 10
 
 
 def describe_restart(server: Paired, run_ids: Collection[str]) -> identity.Restart:
-    """Return what INFO shows about the start of these server processes, if they still run."""
+    """Read startup details from INFO, if the given server processes are still running."""
     infos = live.infos(server.masters)
     if not all(info.get("run_id") in run_ids for info in infos):
         return identity.Restart()
@@ -42,9 +42,9 @@ def describe_restart(server: Paired, run_ids: Collection[str]) -> identity.Resta
 def judge_bull_queues(
     table: JobTable, restart: identity.Restart, states: Iterable[QueueState], server: Paired
 ) -> None:
-    """Record for each queue of Bull whether the restart lost jobs, and which ones it cannot have.
+    """Record whether each Bull queue lost jobs in the restart, and which must have survived.
 
-    The table must know which jobs the server still has.
+    Jobs that still exist on the server must already be marked in the table.
     """
     entries = [entry for entry in table.changed.values() if entry.is_bull]
     if not entries:
@@ -111,7 +111,7 @@ def _raise_cutoff(
 
 
 def _record_loss(table: JobTable, entry: QueueEntry, kind: str) -> None:
-    """Turn the gap that the restart left in the subscription into one that took jobs."""
+    """Reclassify the subscription gap caused by the restart as a data loss."""
     if not entry.gaps:
         table.note_gap(entry, kind, clock.now_ms())
     elif not any(gap.took_jobs for gap in entry.gaps):
@@ -134,7 +134,7 @@ def _list_jobs(table: JobTable, entry: QueueEntry, step: int) -> Iterator[Earlie
 
 
 def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> bool:
-    """Return whether a job is missing that is not due yet, and is newer than all survivors."""
+    """Return whether any missing job is not yet due and is newer than all surviving jobs."""
     condition = "is_early AND state = 'delayed' AND presence = '' AND scheduler IS NULL"
     for (serial,) in table.select(entry, "serial", condition):
         job = table.job(entry, serial)
@@ -146,7 +146,7 @@ def _lacks_future_job(table: JobTable, entry: QueueEntry, cutoff: Cutoff) -> boo
 
 
 def exclude_held_jobs(table: JobTable, server: Paired) -> None:
-    """Keep the jobs out of a rollback's loss that the older data still holds back."""
+    """Exclude jobs from a rollback's losses if they are still deferred in the older data."""
     for name, entry in table.changed.items():
         rollback = next((gap for gap in entry.gaps if gap.kind == "rollback"), None)
         if rollback is None or entry.is_bull:
@@ -159,7 +159,7 @@ def exclude_held_jobs(table: JobTable, server: Paired) -> None:
                 condition = "id = ? AND step < ? AND presence = ''"
                 rows = table.select(entry, "serial, event", condition, job, rollback.step)
                 for serial, last_event in rows.fetchall():
-                    # A later event is of the new server, which gives out the same IDs again.
+                    # A later event comes from the new server, which reuses the same IDs.
                     if order(event.id) <= order(last_event):
                         table.update(entry, "is_removed = 1", "serial = ?", serial)
 
@@ -192,7 +192,7 @@ def has_own_data(
 
 
 def _list_known_events(store: Store, table: JobTable) -> Iterator[tuple[Queue, str]]:
-    """Yield IDs of events from before the restart: the change log's, then those of exports."""
+    """Yield pre-restart event IDs from the change log, then from the exports."""
     for name, entry in table.entries.items():
         for event in entry.sampled_events:
             yield name, event

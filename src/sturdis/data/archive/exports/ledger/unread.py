@@ -1,7 +1,8 @@
-"""Derives from events alone what became of jobs that were not read after them.
+"""Infer a job's state from its events when the job could not be read afterwards.
 
-That is so in the journals of release 0.3.0, for events that the archiver has missed, and where an
-accident came before the read. The result lacks what the events do not say, such as new data.
+This applies to change logs written by version 0.3.0, to events the backup process missed, and to
+jobs deleted before they were read. Anything not in the events, such as updated data, is missing
+from the result.
 """
 
 from msgspec.structs import replace

@@ -1,4 +1,4 @@
-"""Decides what became of a job that is not on the server, and which accident took it."""
+"""Rules for determining why a job is missing and which kind of deletion removed it."""
 
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
@@ -8,7 +8,7 @@ from msgspec import Struct
 Kind = Literal[
     "flush", "restart", "obliterate", "rollback", "drain", "eviction", "del", "clean", "remove", ""
 ]  # fmt: skip
-"""What deleted jobs."""
+"""The operation or failure that deleted jobs."""
 
 UNKNOWN: Kind = ""
 """The jobs may have run, or may have been removed on purpose."""
@@ -35,17 +35,17 @@ Cause = Literal[
 """
 
 MIN_DRAINED = 10
-"""The fewest jobs that count as a drain where single removals would leave no event.
+"""The minimum number of missing jobs to infer a drain when removals are not observable.
 
 They must vanish together, and no older job may remain.
 """
 
 PACED_READS = 2
-"""How many of the latest reads `pace` uses."""
+"""The number of recent reads used by `pace`."""
 
 PACE_MARGIN = 3
 MIN_PACE = 10
-"""Workers can speed up, so `pace` multiplies what it saw by the margin, and adds the minimum."""
+"""Workers can speed up, so this is added to the observed rate after applying the margin."""
 
 MAX_PACE = 2_000
 """The most jobs that BullMQ can finish between two reads."""
@@ -61,7 +61,7 @@ class Gap(NamedTuple):
     is_blind: bool
     """Whether jobs may have run unseen during the gap."""
     pace: int = 0
-    """If a busy queue was deleted, how many waiting jobs can have run since the read before."""
+    """If a busy queue was deleted, how many waiting jobs could have run since the last read."""
 
     @property
     def took_jobs(self) -> bool:
@@ -70,7 +70,7 @@ class Gap(NamedTuple):
 
     @property
     def cause(self) -> Cause:
-        """The cause for the jobs that it took. Only meaningful if `took_jobs`."""
+        """The cause to assign to jobs lost in this gap. Only meaningful if `took_jobs`."""
         return "reset" if self.kind == "reset" else "rollback"
 
 
@@ -91,11 +91,11 @@ def accident_after(step: int, gaps: Sequence[Gap]) -> Gap | None:
 
 
 def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
-    """Return how many jobs can end between two reads.
+    """Estimate the maximum number of jobs that can finish between two reads.
 
     Args:
-        ends_by_read: How many ended in each of the last reads that saw a worker.
-        is_worked: Whether the very last read saw one.
+        ends_by_read: The number of jobs finished in each recent read with worker activity.
+        is_worked: Whether the most recent read had worker activity.
     """
     if not ends_by_read:
         return 0
@@ -105,14 +105,14 @@ def pace(ends_by_read: Sequence[int], *, is_worked: bool) -> int:
 
 
 def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends: int = 0) -> bool:
-    """Return whether a queue can have been worked off just before it was obliterated.
+    """Return whether workers could have emptied a queue just before it was obliterated.
 
-    That is how a temporary queue ends, and its last events go with it.
+    This is normal for a temporary queue, whose last events are deleted along with it.
 
     Args:
-        unfinished: Its jobs by state, as they were last read.
-        deletion: The gap that the obliterate has left.
-        unseen_ends: How many jobs the server has ended without the journal seeing it.
+        unfinished: The queue's job counts by state, as of the last read.
+        deletion: The event gap caused by the obliterate.
+        unseen_ends: The number of finished jobs that the change log did not record.
     """
     # Workers do not take delayed jobs, however fast they are.
     if unfinished.get("delayed"):
@@ -120,7 +120,7 @@ def may_have_finished(unfinished: Mapping[str, int], deletion: Gap, unseen_ends:
     jobs = sum(unfinished.values())
     if jobs <= unseen_ends:
         return True
-    # The pace covers only the short time between two reads.
+    # The throughput estimate only covers the short interval between two reads.
     if deletion.is_blind:
         return False
     not_started = jobs - unfinished.get("active", 0)
@@ -154,7 +154,7 @@ class Silence(Struct, frozen=True, kw_only=True):
     has_older_survivor: bool
     """Whether the queue still has an older job, which a drain would have deleted too."""
     hides_removals: bool
-    """Whether `job.remove()` would not have shown: in Bull, or in a gap."""
+    """Whether `job.remove()` would have gone undetected, as in Bull or during an event gap."""
     cleaned: int = 0
     finished_gone: int = 0
     """Finished jobs that are gone too. They may account for `cleaned`."""
@@ -162,11 +162,11 @@ class Silence(Struct, frozen=True, kw_only=True):
     outnumber_events: bool = False
     """Whether more jobs are gone than there were events, so some vanished without one."""
     may_be_clean: bool = False
-    """Whether Bull's `clean` can have taken them, which publishes nothing."""
+    """Whether the jobs could have been removed by Bull's `clean`, which publishes no event."""
 
 
 def explain(silence: Silence) -> Kind:
-    """Return the kind of deletion that took jobs without an event."""
+    """Determine which kind of deletion removed jobs without emitting an event."""
     # The event of `clean` has only a count. It explains the jobs if it matches them exactly, or is
     # large enough for them and for all finished jobs that are gone.
     if silence.cleaned == silence.jobs or silence.cleaned >= silence.jobs + silence.finished_gone:

@@ -1,1 +1,1 @@
-"""Finds the accidents in an archive, and the jobs that they took; start at review.py."""
+"""Find bulk deletions in a backup and the jobs they removed. Start at review.py."""

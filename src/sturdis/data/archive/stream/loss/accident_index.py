@@ -1,10 +1,10 @@
-"""Finds the accidents of a chain in the index that its archiver has written.
+"""Look up a chain's bulk deletions in the index written by the backup process.
 
 The index only saves reading the stream. Whatever it does not cover, such as the chains of earlier
 releases, is read from the segments: docs/decisions/archive.md#the-index-of-accidents.
 
-A chain is a snapshot and the replication stream after it, and an accident is a bulk deletion of
-jobs. The index holds traces: summaries of the writes that delete, pause or resume.
+A chain is a snapshot and the replication stream after it. The index holds traces: summaries of the
+writes that delete jobs, or that pause or resume a queue.
 """
 
 import sqlite3
@@ -210,7 +210,7 @@ class Counter:
         self._states = self._census = None
 
     def count(self, offset: int, deletion: Deletion) -> Deletion:
-        """Return a deletion with `listed`, unless the data before it cannot be read.
+        """Return the deletion with `listed` set, or unchanged if the earlier data is unreadable.
 
         Raises:
             ArchiveError: `archive.store`; `archive.key`.

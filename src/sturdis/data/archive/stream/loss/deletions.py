@@ -1,10 +1,10 @@
-"""Recognises accidents in the replication stream.
+"""Detect bulk deletions in the replication stream.
 
 A script replicates as its effects, so the stream never says `obliterate`. Each call of Bull and
 BullMQ that deletes jobs leaves its own pattern: docs/restore.md#how-accidents-are-found.
 
-An accident is a bulk deletion of jobs. A unit is one command, or one transaction from MULTI to
-EXEC. A queue's base is `prefix:name`, and a key's suffix is the part after the base.
+A unit is one command, or one transaction from MULTI to EXEC. A queue's base is `prefix:name`, and a
+key's suffix is the part after the base.
 """
 
 import re
@@ -26,7 +26,7 @@ from sturdis.model.bullmq.queues import FINISHED, at_base
 Kind = Literal["obliterate", "drain", "clean", "del", "flushdb", "flushall", "remove"]
 
 ACCIDENTS: tuple[Kind, ...] = ("obliterate", "drain", "clean", "del", "flushdb", "flushall")
-"""`del` is a deletion of keys by hand, or an eviction. `remove`, of single jobs, is deliberate."""
+"""`del` is a manual key deletion or an eviction. `remove` is excluded as intentional."""
 
 FLUSHES: tuple[Kind, ...] = ("flushdb", "flushall")
 
@@ -34,10 +34,10 @@ BATCH_GAP_MS = 2_000
 """Deletions of one kind that are at most this far apart are one event."""
 
 PAUSE_GAP_MS = 65_000
-"""Longest silence within an obliterate: its steps may fall into segments a minute apart."""
+"""The maximum gap between the steps of an obliterate. Segments can be a minute apart."""
 
 _PROCESSING = frozenset((b"added", b"completed", b"debounced", b"deduplicated", b"failed"))
-"""Events of scripts that delete jobs in the normal course: by retention, or to replace them."""
+"""Events from scripts that routinely delete jobs, for retention or replacement."""
 
 _TELLTALES = frozenset(
     (b"completed", b"delayed", b"paused", b"prioritized", b"stalled-check", b"wait")
@@ -45,7 +45,7 @@ _TELLTALES = frozenset(
 """Key suffixes by which a queue with an unusual prefix is recognised."""
 
 _PREFIXES = 1000
-"""The most unknown key prefixes that a detector remembers. A cache may have any number."""
+"""The maximum number of unknown key prefixes to track, since a cache can have many."""
 
 _STATE_KEYS = frozenset(state.part.encode() for state in STATES)
 _UNFINISHED_KEYS = frozenset(state.part.encode() for state in STATES if state.name not in FINISHED)
@@ -84,11 +84,11 @@ class Deletion(Struct, frozen=True):
     is_harmless: bool = False
     """Whether only finished jobs were deleted, or Sturdis deleted the jobs after saving them."""
     has_failed: bool = False
-    """Whether the application took jobs out of the set of failed ones."""
+    """Whether the application removed jobs from the failed set."""
 
     @property
     def may_lose_jobs(self) -> bool:
-        """Whether it may be part of an accident that took jobs which had not ended."""
+        """Whether this could be part of a bulk deletion of unfinished jobs."""
         if self.kind in FLUSHES:
             return True
         if self.is_harmless or not self.jobs:
@@ -100,7 +100,7 @@ class Deletion(Struct, frozen=True):
 
 
 class Trace(Struct, frozen=True):
-    """The deletions and pauses of one command or transaction that may be part of an accident."""
+    """The deletions and pauses performed by one command or transaction."""
 
     history: str
     offset: int
@@ -121,14 +121,14 @@ class Trace(Struct, frozen=True):
 
 
 class Event(Struct):
-    """One call or command as a person issued it, which may span many units."""
+    """A single user action, which may span many commands or transactions."""
 
     kind: Kind
     db: int | None
     base: bytes
     history: str
     offset: int
-    """The replication offset just before it."""
+    """The replication offset just before the event."""
     time_ms: int
     jobs: int = 0
     end: int = 0
@@ -137,11 +137,11 @@ class Event(Struct):
     """Whether `jobs` includes those of a deleted list or database."""
     took_unfinished: bool = False
     took_failed: bool = False
-    """Which states of a queue it took jobs from."""
+    """Whether unfinished or failed jobs were deleted, respectively."""
 
     @property
     def position(self) -> str:
-        """The point just before it, as `restore --to` takes it."""
+        """The position just before the event, in the format accepted by `restore --to`."""
         return layout.position(self.history, self.offset)
 
     def values(self) -> dict[str, object]:
@@ -171,7 +171,7 @@ def is_usual(base: bytes) -> bool:
 
 
 class Detector:
-    """Finds the deletions in units.
+    """Detects deletions in replicated commands and transactions.
 
     Args:
         bases: The queues to look at, as `prefix:name`; empty means all in the stream.
@@ -215,7 +215,7 @@ class Detector:
         return not is_known and not base.endswith(b":metrics") and at_base(base) is not None
 
     def locate(self, key: bytes) -> tuple[bytes, bytes] | None:
-        """Return the base of a key's queue and the key's suffix; None if it is of no queue."""
+        """Split a key into its queue's base and its suffix, or return None for a non-queue key."""
         end = len(key)
         while (end := key.rfind(b":", 0, end)) >= 0:
             if key[:end] in self._bases:
@@ -373,7 +373,7 @@ class _Effects(Struct):
     def is_harmless(self, kind: Kind) -> bool:
         if MARKS in self.keys:
             return True
-        # A call of the library also takes each job out of its state; a DEL by hand need not.
+        # A library call also removes each job from its state list, but a manual DEL may not.
         return kind != "del" and self.keys.isdisjoint(_UNFINISHED_KEYS)
 
     def _ends_obliterate(self, jobs: int) -> bool:
@@ -463,7 +463,7 @@ def events(units: Iterable[Unit], detector: Detector) -> Iterator[Event]:
 
 
 def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
-    """Yield the units that delete, pause or resume."""
+    """Yield a trace for each unit that deletes jobs, or pauses or resumes a queue."""
     for unit in units:
         deletions = tuple(detector.deletions(unit))
         pauses = () if deletions else tuple(detector.pauses(unit))
@@ -472,7 +472,7 @@ def traces(units: Iterable[Unit], detector: Detector) -> Iterator[Trace]:
 
 
 def grouped(found: Iterable[Trace]) -> Iterator[Event]:
-    """Yield the events that the traces of one chain make up, in the order in which they began."""
+    """Group a chain's traces into events, and yield them in order of their start."""
     pending: deque[_Group] = deque()
     latest: dict[tuple[int | None, bytes], _Group] = {}
     for unit in found:

@@ -1,4 +1,4 @@
-"""Counts the keys that expired during a gap of the archive: a server has not lost those."""
+"""Count the keys that expired during a backup gap, so they are not reported as lost."""
 
 import sqlite3
 from collections.abc import Sequence

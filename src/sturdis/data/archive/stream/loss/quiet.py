@@ -1,6 +1,6 @@
-"""Finds the bulk deletions in a replication archive that raise no alarm, but can be undone.
+"""Find the bulk deletions in a replication backup that are restorable but need no alert.
 
-Those took only failed jobs, were a `clean`, or emptied a queue that is drained on purpose.
+These removed only failed jobs, came from `clean`, or emptied a queue that is drained intentionally.
 """
 
 from collections.abc import Iterable, Iterator
@@ -16,7 +16,7 @@ from sturdis.model.bullmq.queues import Queue, at_base
 
 
 def is_quiet(event: Event, queue: Queue, expected: Expectations) -> bool:
-    """Return whether an event in a queue took jobs that had not completed, but is no loss."""
+    """Return whether an event deleted uncompleted jobs without counting as data loss."""
     if event.kind == "del":  # a key's name does not show the job's state
         return False
     if not event.took_unfinished:

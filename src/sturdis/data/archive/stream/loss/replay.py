@@ -1,4 +1,4 @@
-"""Replays a chain from a snapshot into a model, to learn its data without a server."""
+"""Replay a chain into a data model, to inspect its contents without a server."""
 
 from collections.abc import Callable, Iterator
 from itertools import chain as joined
@@ -31,7 +31,7 @@ def snapshot_before(chain: Chain, offset: int) -> Place:
 
 
 class Replay(Generic[_Model]):
-    """Moves an empty model forward through a chain, from the last snapshot up to an offset."""
+    """Replays a chain into an empty model, starting at the last snapshot up to an offset."""
 
     def __init__(
         self, store: Store, chain: Chain, offset: int, model: _Model, checkpoint: Callable[[], None]

@@ -44,9 +44,8 @@ _SWAP = re.compile(rb"\r\nSWAPDB\r\n", re.IGNORECASE)
 WITH_DELETIONS = 2
 """The format version of a review that has a loss with a cause in `OF_ONE_QUEUE`.
 
-A release that knows only version 1 would otherwise take it for damage, forget the loss, and prune
-its jobs.
-"""
+Otherwise, a Sturdis version that only supports format 1 would treat the review as damaged, forget
+the loss, and prune its jobs."""
 
 KEPT_QUIET = 20
 
@@ -67,11 +66,11 @@ class Review(Struct):
     bases: set[bytes] = set()
     """The queues of `chain` found so far whose prefix is not `bull`."""
     of_failed_jobs: list[QuietLoss] = []
-    """The last flushes and restarts that took failed jobs, but no unfinished ones."""
+    """Recent flushes and restarts that removed failed jobs but no unfinished ones."""
 
 
 class Quiet(Struct, frozen=True):
-    """A part of a chain in which its archiver has seen nothing that may lose jobs."""
+    """A range of a chain that contains no writes that could lose jobs."""
 
     chain: str = ""
     start: int = 0
@@ -112,7 +111,7 @@ def save(store: Store, review: Review) -> None:
 
 
 def acceptance(chain: str, position: str, queue: Queue | None = None) -> str:
-    """Return the name of the object that accepts a loss, or its part in one queue."""
+    """Return the name of the marker that acknowledges a loss, optionally for one queue."""
     which = (queue.base, queue.db) if queue else ()
     return f"{chain}/{layout.ACCEPTED}-{losses.digest(position, *which)}"
 
@@ -126,7 +125,7 @@ class Acknowledged:
         self._expected = lease.expected(store)
 
     def has(self, event: Event) -> bool:
-        """Return whether a deletion in one queue is among them."""
+        """Return whether a single-queue deletion was acknowledged or is allowed by a rule."""
         queue = at_base(event.base, event.db or None)
         markers = {acceptance(self._chain, event.position, part) for part in (queue, None)}
         is_expected = queue is not None and self._expected.excuses(event.kind, queue)
@@ -192,12 +191,13 @@ def _log_loss(loss: Loss, decision: str) -> None:
 
 
 def _is_open(loss: Loss, sizes: Mapping[str, int], expected: Expectations) -> bool:
-    """Remove the accepted and the expected queues from a loss; return whether it is still open."""
+    """Drop acknowledged and exempt queues from a loss, and return whether it is still open."""
     if acceptance(loss.chain, loss.position) in sizes:
         _log_loss(loss, "closed, because it was acknowledged")
         return False
-    # Earlier releases wrote this marker when the user accepted, but also by themselves once the key
-    # count recovered. So it counts as the user's decision only if the count has not recovered.
+    # Earlier versions wrote this marker when the user acknowledged the loss, but also automatically
+    # once the key count recovered. So it only counts as an acknowledgement if the count has not
+    # recovered.
     has_note = loss.cause == "restart" and sizes.get(f"{loss.next_chain}/{layout.ACCEPTED}") == 0
     if has_note and is_far_less(loss.most_keys, loss.keys_before):
         _log_loss(loss, "closed, because it was acknowledged with an earlier release")
@@ -237,7 +237,7 @@ def _reading() -> Iterator[None]:
 
 
 class _Reader:
-    """Adds what one chain shows to a review."""
+    """Scans one chain and records its losses in a review."""
 
     def __init__(
         self,
@@ -266,7 +266,7 @@ class _Reader:
         try:
             with _reading():
                 if self._replay and self._replay.place != snapshot_before(self._chain, offset):
-                    self.close()  # the later snapshot is the shorter way
+                    self.close()  # replaying from the later snapshot is faster
                 if self._replay is None:
                     self._replay = Replay(
                         self._store, self._chain, offset, Census(), self._checkpoint
@@ -289,7 +289,7 @@ class _Reader:
             self._review.losses.append(loss)
 
     def _add_failed(self, loss: Loss, failed: Mapping[Queue, int]) -> None:
-        """Remember a flush or a restart that is no loss, if it took failed jobs."""
+        """Record a flush or restart as a quiet loss if it removed only failed jobs."""
         is_loss = any(
             other.position == loss.position and any(lost.jobs for lost in other.queues)
             for other in self._review.losses
@@ -302,7 +302,7 @@ class _Reader:
             self._review.of_failed_jobs = [*earlier, quiet][-KEPT_QUIET:]
 
     def read_gap(self, before: Chain) -> None:
-        """Compare the end of the chain before with the snapshot that this one begins with."""
+        """Compare the end of the previous chain with this chain's first snapshot."""
         first = self._chain.snapshots[0]
         last = before.last
         position = layout.position(before.history, last.offset)
@@ -348,7 +348,8 @@ class _Reader:
         loss.came_back = losses.came_back(
             comparisons.values(), is_same_history=is_same_history, has_older_events=has_older_events
         )
-        # All queues are saved together, so those without evidence of their own went back too.
+        # All queues are saved together, so queues without evidence of their own were rolled back
+        # too.
         if loss.came_back == "older":
             verdicts |= {queue: "lost" for queue in queues if comparisons[queue].lacks_newer_job}
         for verdict, unknown in (("lost", ""), ("unknown", NO_EVIDENCE)):
@@ -377,7 +378,7 @@ class _Reader:
             census.locate_missing_jobs(queue, before, after, comparison, first.time_ms)
             growth = after.counter(queue) - before.counter(queue)
             has_kept_counter = isinstance(record.increments, int) and growth >= record.increments
-            # Then the server has not gone back, so the jobs have run or were cancelled.
+            # The server was not rolled back, so the jobs have run or were cancelled.
             if (record.from_aof is True or has_kept_counter) and not has_proof:
                 comparison.lacks_newer_job = False
                 comparison.lacks_future_job = False
@@ -428,7 +429,7 @@ class _Reader:
             names = {name for _db, name, words in unit.writes if words[1:] != [OWN_FLUSH]}
             if unit.offset < self._review.offset:
                 continue
-            if b"SWAPDB" in names:  # a whole restore, which flushes what it has replaced
+            if b"SWAPDB" in names:  # a full restore, which flushes the data it replaced
                 self._read_swap(unit)
             elif not names.isdisjoint(_FLUSHES):
                 self._read_flush(unit)
@@ -439,7 +440,7 @@ class _Reader:
                 returns.see(unit)
 
     def _read_swap(self, unit: Unit) -> None:
-        with suppress(_UnreadableError), _reading():  # then the jobs are not known to be back
+        with suppress(_UnreadableError), _reading():  # on error, the jobs still count as missing
             for lost in self._missing():
                 self._census(unit.offset + 1).credit(lost)
 
@@ -554,7 +555,7 @@ def _taken(before: Census, queue: Queue, writes: Sequence[Write]) -> LostQueue:
 
 
 class _Returns:
-    """Finds the commands that write a missing job again."""
+    """Detects commands that re-create missing jobs."""
 
     def __init__(self, missing: list[LostQueue]) -> None:
         self._missing: dict[tuple[int, str], list[LostQueue]] = {}

@@ -3,8 +3,8 @@
 The archive is still intact and current, so no other check shows that its latest point is the wrong
 one to restore: docs/decisions/archive.md#lost-jobs.
 
-Such a loss is called a shrinkage. A chain is a snapshot and the unbroken replication stream after
-it. The review is the cached result of the search for lost jobs; see review.py.
+A chain is a snapshot and the unbroken replication stream after it. The review is the cached result
+of the search for lost jobs; see review.py.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -45,7 +45,7 @@ _EVENTS: Mapping[Cause, str] = {
 
 
 class MissingJobs(Struct, frozen=True):
-    """The lost jobs of a queue that are not back."""
+    """The number of lost jobs in a queue that have not been restored."""
 
     prefix: str
     queue: str
@@ -54,15 +54,15 @@ class MissingJobs(Struct, frozen=True):
 
     @property
     def name(self) -> Queue:
-        """The queue."""
+        """The queue that lost the jobs."""
         return Queue(self.prefix, self.queue, self.db or None)
 
 
 class Shrinkage(Struct, frozen=True):
-    """A point after which the server lacked jobs, or had far fewer keys."""
+    """A point at which the server lost jobs or most of its keys."""
 
     chain: str
-    """The chain that goes on after it."""
+    """The chain that continues after the loss."""
     keys_before: int
     keys_after: int
     """The key counts before and after; both 0 for a deletion, where keys are not counted."""
@@ -75,7 +75,7 @@ class Shrinkage(Struct, frozen=True):
     """The chain that has the lost jobs; empty if only the key count fell."""
     queues: tuple[MissingJobs, ...] = ()
     unknown: str = ""
-    """Why the loss is uncertain. Its data is then kept, but raises no alarm."""
+    """The reason the loss is uncertain. Its data is then retained, but no alert is sent."""
     is_partly_accepted: bool = False
     came_back: losses.CameBack = ""
 
@@ -146,7 +146,7 @@ def restarts_with_less(store: Store, chains: Sequence[Chain]) -> list[Chain]:
     names = {loss.chain for loss in lost if loss.cause == "restart" and not loss.unknown}
     before_loss = []
     for before, after in pairwise(restorable):
-        # Only its start counts: producers soon make up for the number of keys.
+        # Only check the start of the chain, since producers soon bring the key count back up.
         start = Chain(after.name, after.snapshots[:1], ())
         if before.name in names or any(of_keys(store, [before, start], ())):
             before_loss.append(before)
@@ -202,7 +202,7 @@ def of_keys(store: Store, chains: Sequence[Chain], skipped: Collection[str]) -> 
             keys, is_at_end = keys_at_end(store, chain)
             if later is not None and later.name not in skipped and is_far_less(most_since, keys):
                 after = segments.read_record(store, later, later.snapshots[0]).keys
-                # An older count proves nothing against a server that has kept some keys.
+                # An outdated count is inconclusive if the server still has some keys.
                 is_loss = is_far_less(after, keys) and (is_at_end or not after)
                 if is_loss and not stores.exists(store, _acceptance(later.name)):
                     yield Shrinkage(later.name, keys, after, *_end(store, chain))

@@ -31,7 +31,7 @@ class Key:
 
     @classmethod
     def of_dump(cls, payload: bytes) -> "Key":
-        """Return the value in the argument of a RESTORE, without its name."""
+        """Parse the payload of a RESTORE command, which does not include the key name."""
         version = int.from_bytes(payload[-10:-8], "little")
         header = b"VALKEY%03d" % version if version >= _FIRST_OF_VALKEY else b"REDIS%04d" % version
         return cls.of_file(header + payload[:1] + b"\x01k" + payload[1:-10])
@@ -48,7 +48,7 @@ class Key:
 
     def expiry_ms(self) -> int | None:
         """Return the expiry in Unix milliseconds; None if the key does not expire."""
-        start = self._record.start  # a server writes the expiry before all else
+        start = self._record.start  # the expiry always comes first in a record
         if self._data[start] != _EXPIRY_MS:
             return None
         return int.from_bytes(self._data[start + 1 : start + 9], "little")
@@ -58,7 +58,7 @@ class Key:
         return records.string(self._data, self._record.value)[0]
 
     def fields(self, wanted: Collection[bytes] | None = None) -> dict[bytes, bytes]:
-        """Return the fields of a hash: at least the wanted ones, or all."""
+        """Return a hash's fields. If `wanted` is given, other fields may be omitted."""
         data, record = self._data, self._record
         if wanted is None or record.kind != records.HASH:
             elements = values.elements(data, record)
@@ -163,7 +163,7 @@ def keys(chunks: Iterable[bytes]) -> Iterator[tuple[int, Key]]:
             head += data[record.start : record.end]
         elif record.kind == records.EOF:
             break
-    deque(source, maxlen=0)  # which checks its hash at the end
+    deque(source, maxlen=0)  # exhaust the source so that it verifies its hash
 
 
 def _take(source: Iterator[bytes], size: int) -> bytes:

@@ -1,4 +1,4 @@
-"""Tracks the job ids in queues' lists and sorted sets, to count the jobs that a DEL took."""
+"""Track the job IDs in queue lists and sorted sets, to count the jobs removed by a DEL."""
 
 from bisect import bisect, bisect_left, insort
 from collections import deque
@@ -12,7 +12,7 @@ from sturdis.data.archive.stream.parsing import DELETES, Write, keys_of
 from sturdis.model.bullmq.keys import STATES, is_marker
 
 MOST_IDS = 300_000
-"""Ids that are held in memory. Beyond that, the size of the largest key becomes unknown."""
+"""The maximum number of IDs kept in memory. Beyond it, the largest key is no longer tracked."""
 
 _ENDINGS = tuple(f":{state.part}".encode() for state in STATES)
 _LISTS, _SORTED_SETS = (1, 10, 14, 18), (5, 12, 17)

@@ -29,11 +29,11 @@ BATCH = 500
 
 
 class ComparisonError(Exception):
-    """The backup or the server could not be read; the text says why."""
+    """The backup or the server could not be read."""
 
 
 class _LiveCensus(Census):
-    """What a running server has of the jobs in another census."""
+    """A job inventory built by looking up known jobs on a running server."""
 
     def __init__(self, link: Link) -> None:
         super().__init__()
@@ -60,7 +60,7 @@ class _LiveCensus(Census):
         self._set_fields(db, queue.key(MARKS), dict(zip(words[::2], words[1::2], strict=True)))
 
     def events_since(self, queue: Queue, since: EventId) -> Events:
-        """See `Census.events_since`. They are read after the jobs, so they explain every run."""
+        """See `Census.events_since`. Events are read after the jobs, so they cover every run."""
         link = self._link
         start = "-".join(map(str, since))
         with keyspace.selected(link, queue.db or 0):
@@ -116,7 +116,7 @@ def _compare(store: Store, chain: Chain, link: Link) -> Iterator[tuple[Cause, Lo
 
 
 def _has_schedulers(link: Link, queue: Queue, number: int) -> bool:
-    """Return whether the application has registered as many schedulers again."""
+    """Return whether the queue has at least `number` schedulers again."""
     with keyspace.selected(link, queue.db or 0):
         (registered,) = ask(link, [("ZCARD", queue.key("repeat"))])
     return isinstance(registered, int) and registered >= number

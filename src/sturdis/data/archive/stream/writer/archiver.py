@@ -39,10 +39,10 @@ EVERY = 1.0
 """Seconds between two segments while there are writes."""
 
 WATCH_SECONDS = 10.0
-"""Seconds between two checks that the chain is complete; one LIST each costs 1.3 $ a month."""
+"""Seconds between chain integrity checks. One LIST per check costs $1.30 per month."""
 
 TOLD_FAILURE = 2
-"""Consecutive failures before one is reported. A connection usually returns at once."""
+"""Consecutive failures before an alert is sent. Reconnecting usually succeeds immediately."""
 
 YIELD_SECONDS = 60.0
 """How long an archiver must have been failing before it lets another one take its store."""
@@ -58,7 +58,7 @@ LASTING = (
 """Codes of errors that a retry does not fix."""
 
 _NO_ROOM = ("archive.no_room",)
-"""Stands for a backlog that does not fit, among the things that are reported only once."""
+"""The key used to report insufficient backlog memory only once."""
 
 
 class Archiver:
@@ -115,7 +115,7 @@ class Archiver:
         self.ended: Position | None = None
         """The position after the end marker that this archiver gave the last chain."""
         self.stored: Position | None = None
-        """The end of the archive while the server is followed; None while it is not."""
+        """The current end of the backup, or None while not replicating."""
         self.wants_snapshot = Event()
         """Set it to start a new chain with a full resync."""
         self.chain_watch: ChainWatch | None = None
@@ -126,7 +126,7 @@ class Archiver:
         self.proof_seconds: float | None = None
         """Seconds between the scheduled test restores; None if there are none."""
         self.keep: float | None = None
-        """The retention that is applied after each proof, in seconds."""
+        """The retention period applied after each restore test, in seconds."""
         self.is_unproven = False
         """Whether the scheduled test restores cannot run, or are overdue."""
         self._reported: set[tuple[str, ...]] = set()
@@ -136,7 +136,7 @@ class Archiver:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the server is followed, and no problem with the store or its chain is known."""
+        """Whether replication is running, with no known problem in the store or chain."""
         watch = self.chain_watch
         is_intact = watch is not None and watch.is_reachable and self.losses.is_well
         is_following = self.stored is not None and self._failures < TOLD_FAILURE
@@ -179,7 +179,8 @@ class Archiver:
                     session.run()
                 except SturdisError as error:
                     if session.is_overtaken and self.lease.is_held:
-                        is_outdated = True  # the other archiver ends, and this one goes on after it
+                        # The other archiver exits, and this one resumes where it stopped.
+                        is_outdated = True
                     elif (is_first and not session.has_begun) or error.code in LASTING:
                         raise
                     if error.code == "archive.damaged":
@@ -268,14 +269,14 @@ class Archiver:
         self.trouble(error.what, f"{error.why}. To resume the backup, {error.do}")
 
     def trouble(self, what: str, why: str) -> None:
-        """Count a failure, and report it if it is number `TOLD_FAILURE` in a row."""
+        """Count a failure, and report it after `TOLD_FAILURE` consecutive failures."""
         self._failures += 1
         self._failing_since = self._failing_since or time.monotonic()
         if self._failures == TOLD_FAILURE:
             self.tell(Interrupted(what, why))
 
     def report_delay(self, what: str, why: str) -> None:
-        """Report at once that the archive lags, unless that is known already."""
+        """Report immediately that the backup is lagging, unless already reported."""
         if self._failures < TOLD_FAILURE:
             self._failures = TOLD_FAILURE - 1
             self.trouble(what, why)
@@ -308,7 +309,7 @@ class Archiver:
 
 @contextmanager
 def beside(archiver: Archiver) -> Iterator[None]:
-    """Run `keep_running` in a thread during the block; a lasting error becomes a notice."""
+    """Run `keep_running` in a background thread, and report permanent errors as notices."""
     stop = Event()
 
     def run() -> None:

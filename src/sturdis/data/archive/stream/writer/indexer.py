@@ -1,7 +1,7 @@
-"""Keeps the index of accidents of a running archiver up to date, in a thread of its own.
+"""Update the bulk deletion index of a running backup in a background thread.
 
-An accident is a bulk deletion of jobs. The index is stored in parts, and holds traces: summaries of
-the writes that delete, pause or resume. See data/archive/stream/loss/accident_index.py.
+The index is stored in parts, and holds traces: summaries of the writes that delete jobs, or that
+pause or resume a queue. See data/archive/stream/loss/accident_index.py.
 """
 
 import time
@@ -30,15 +30,15 @@ SAVE_BYTES, SAVE_SEGMENTS = 1 << 20, 300
 """The index is saved after this many bytes or segments. A search reads the rest itself."""
 
 LEAST_BYTES = 64 << 10
-"""Below this many unsaved bytes of stream, the index is not saved at a stop."""
+"""On shutdown, the index is only saved if it covers at least this many new stream bytes."""
 
 MOST_TRACES = 1000
-"""Traces after which a new part begins, so that the object that is replaced stays small."""
+"""The maximum number of traces per part, which keeps the rewritten object small."""
 
 MOST_PREFIXES = 100
 
 MOST_WAITING = 4 << 20
-"""Compressed bytes that wait for the thread. Segments beyond that are downloaded later."""
+"""The maximum compressed bytes queued for indexing. Further segments are downloaded later."""
 
 POLL_SECONDS, RETRY_SECONDS, STOP_SECONDS = 0.5, 60.0, 3.0
 
@@ -70,7 +70,7 @@ class Indexer:
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Index during the block, and save the index at its end."""
+        """Run the indexer in a background thread, and save the index on exit."""
         self._stop.clear()
         thread = Thread(target=self._run, name="index", daemon=True)
         thread.start()
@@ -78,10 +78,10 @@ class Indexer:
             yield
         finally:
             self._stop.set()
-            thread.join(STOP_SECONDS)  # the store may be away
+            thread.join(STOP_SECONDS)  # the backup location may be unreachable
 
     def add(self, chain: str, content: bytes) -> None:
-        """Hand over a segment that is stored; any thread may call this."""
+        """Queue a stored segment for indexing. Thread-safe."""
         if sum(len(queued) for _chain, queued in self._waiting.copy()) < MOST_WAITING:
             self._overflow.clear()
             self._waiting.append((chain, content))
@@ -204,7 +204,7 @@ class Indexer:
         if not due or began < self._count_at:
             return
         self._checkpoint()
-        self._save_after(LEAST_BYTES)  # a replay takes long
+        self._save_after(LEAST_BYTES)  # save first, since a replay is slow
         chain = self._listed()
         with closing(Counter(self._store, chain, self._checkpoint)) as counter:
             for index in due:

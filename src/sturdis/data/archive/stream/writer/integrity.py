@@ -27,14 +27,14 @@ An entry has about 350 bytes, so listings stay below 2.5 GB a month for an archi
 """
 
 USUAL_SECONDS = 10.0
-"""The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter ones list sooner too."""
+"""The check interval that `SECONDS_FOR_AN_OBJECT` assumes. Shorter intervals scale it down."""
 
 RECENT_SHARE = 0.2
-"""A periodic check skips the snapshot if an upload has found it in this share of the interval."""
+"""Skip the snapshot check if an upload confirmed it within this fraction of the interval."""
 
 
 class ChainWatch:
-    """Watches one chain. A store that does not answer is not taken for a damaged one.
+    """Monitors one chain's integrity. An unreachable store is not treated as damage.
 
     Args:
         store: Where the chain is.
@@ -63,7 +63,7 @@ class ChainWatch:
         """Whether the store answered the last periodic check."""
 
     def require_snapshot(self) -> None:
-        """Check, in two small requests, that the snapshot that a restore starts from is there.
+        """Check that the chain's latest snapshot still exists, using two small requests.
 
         Raises:
             ArchiveError: `archive.damaged`; `archive.store`: it is not known.

@@ -127,7 +127,7 @@ class LossWatch:
         except SturdisError:
             self.has_failed = True
             return
-        with suppress(SturdisError):  # it only saves work, and is tried again
+        with suppress(SturdisError):  # the saved review is only a cache, and saving is retried
             self._save(current, by_jobs)
         if (took := time.thread_time() - began) > SLOW_SECONDS:
             self._rests_until = time.monotonic() + REST * took
@@ -144,7 +144,7 @@ class LossWatch:
             self._by_keys, self._compared_chain = by_keys, current.chain
 
     def _save(self, current: Review, by_jobs: list[Shrinkage]) -> None:
-        if not self._saved[0] and not (by_jobs or current.explained):  # nothing took long to find
+        if not self._saved[0] and not (by_jobs or current.explained):  # nothing worth caching yet
             self._saved, self._saved_offset = (current.chain, []), 0
         is_due = time.monotonic() - self._saved_at >= SAVE_SECONDS
         if (current.chain, by_jobs) != self._saved or (

@@ -1,7 +1,7 @@
-"""Schedules the test restores (proofs), snapshots and pruning of a running archiver.
+"""Schedule the restore tests, snapshots and pruning for a running backup.
 
-Each round is a child process (data/restore/maintenance.py): it loads the archive into a scratch
-server, and neither its memory nor its failure may touch the archiver.
+Each run happens in a child process (data/restore/maintenance.py) that loads the backup into a
+temporary server, so that its memory use and failures cannot affect the backup process.
 """
 
 import math
@@ -40,16 +40,16 @@ logger = Logger(__name__)
 DAY_SECONDS = 86_400.0
 
 SHORTEST_SECONDS = 5.0
-"""Shortest interval that follows from a short retention."""
+"""The lower bound for an interval derived from the retention period."""
 
 SETTLE_SECONDS = 60.0
-"""Least pause after the start and after a round, unless the interval is shorter."""
+"""The minimum pause after startup and between runs, capped at the interval."""
 
 RETRY_SECONDS = 3600.0
-"""Pause after a round that failed, unless the interval is shorter."""
+"""The pause after a failed maintenance run, capped at the interval."""
 
 REPLAY_BYTES = 256 << 20
-"""A round starts early once the stream since the snapshot exceeds this and twice its size."""
+"""Maintenance runs early once the stream exceeds both this and twice the snapshot size."""
 
 POLL_SECONDS = 0.2
 
@@ -62,19 +62,19 @@ class Policy(Struct, frozen=True):
     keep: float | None = None
     """The retention in seconds; None disables pruning."""
     every: float | None = None
-    """Seconds between two rounds; None means a day, or the retention if that is shorter."""
+    """Seconds between runs. Defaults to one day, or the retention period if shorter."""
     server: str | None = None
-    """The scratch server's program; None picks an installed one."""
+    """The binary for the temporary server, or None to pick an installed one."""
 
     @property
     def interval(self) -> float:
-        """Seconds between two rounds."""
+        """Seconds between maintenance runs."""
         by_retention = DAY_SECONDS if self.keep is None else max(self.keep, SHORTEST_SECONDS)
         return self.every or min(DAY_SECONDS, by_retention)
 
 
 class Round(Struct, frozen=True):
-    """The input of the child. It holds the password, and so goes through a pipe."""
+    """Input for the child process, sent through a pipe because it contains the password."""
 
     store: str
     server: Address
@@ -85,18 +85,18 @@ class Round(Struct, frozen=True):
 
 
 class Outcome(Struct):
-    """The output of the child."""
+    """The result returned by the maintenance child process."""
 
     proven: Proven | None = None
     renewed: Renewed | None = None
     removed: Removed | None = None
     failed: MaintenanceFailed | None = None
     needs_full_resync: bool = False
-    """Whether this machine cannot make the snapshot that is due, so that the server must."""
+    """Whether the snapshot cannot be created locally, so a full resync is needed."""
     is_damaged: bool = False
-    """Whether the proof met a damaged object; the new chain is then proven soon."""
+    """Whether the restore test hit a damaged object. The new chain is then tested soon."""
     obstacle: str = ""
-    """Why the test restore could not run, with advice; empty if it ran or may on a retry."""
+    """Why the restore test could not run, with advice. Empty if it ran or a retry may work."""
     snapshot_offset: int = 0
     """The offset of the snapshot in `renewed`."""
 
@@ -108,7 +108,7 @@ class Outcome(Struct):
 
     @property
     def is_worth_a_retry(self) -> bool:
-        """Whether the round should be repeated before its next regular time."""
+        """Whether maintenance should be retried before its next scheduled run."""
         differs = self.proven is not None and bool(self.proven.proof.differences)
         is_unfinished = self.proven is None or not self.needs_full_resync
         return differs or self.is_damaged or (self.failed is not None and is_unfinished)
@@ -121,7 +121,7 @@ class Baseline(Struct, frozen=True):
     offset: int
     size: int
     maintained: float
-    """Seconds since 1970."""
+    """The time of the last maintenance, as a Unix timestamp in seconds."""
     proof: Proof | None
 
     def is_outgrown(self, offset: int) -> bool:
@@ -129,7 +129,7 @@ class Baseline(Struct, frozen=True):
         return offset - self.offset >= max(REPLAY_BYTES, 2 * self.size)
 
     def after(self, outcome: Outcome) -> "Baseline | None":
-        """Return the baseline after a round; None if it must be read from the store."""
+        """Return the baseline after a run, or None if it must be re-read from the store."""
         if outcome.proven is None or outcome.renewed is None:
             return None
         made, proof = outcome.renewed, outcome.proven.proof
@@ -143,7 +143,7 @@ def read_baseline(store: Store) -> Baseline | None:
         if chains and chains[-1].snapshots:
             record = segments.read_record(store, chains[-1], chains[-1].snapshots[-1])
             proof = None
-            with suppress(ArchiveError):  # a round replaces a damaged proof
+            with suppress(ArchiveError):  # the next run replaces a damaged test result
                 proof = segments.last_proof(store)
             proven_ms = proof.time_ms if proof and not proof.differences else chains[0].begun_ms
             maintained = min(proven_ms, record.time_ms) / 1000
@@ -160,13 +160,13 @@ class Maintenance:
         self._stop = Event()
         self._baseline: Baseline | None = None
         self._due: float | None = None
-        """The time of the next regular round, by `time.monotonic`."""
+        """The `time.monotonic` value at which the next scheduled run is due."""
         self.last_proof: Proof | None = None
-        """The last proof in the store, once that was read."""
+        """The most recent restore test result, once it has been read from the store."""
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Run rounds in the background during the block."""
+        """Run scheduled maintenance in a background thread until the context exits."""
         if self._policy.keep is not None:
             self._archiver.tell(Scheduled(self._policy.interval, self._policy.keep))
         thread = Thread(target=self._schedule, name="maintenance")
@@ -193,7 +193,7 @@ class Maintenance:
                 pause = self._run_if_due(self._baseline, stored)
 
     def _run_if_due(self, baseline: Baseline, stored: Position) -> float:
-        """Run a round if one is due, and return the seconds until the next check."""
+        """Run maintenance if it is due, and return the seconds until the next check."""
         interval, proofs = self._policy.interval, self._archiver.lease.proofs
         problem = proofs.problem(baseline.proof, clock.now_ms()) if proofs else ""
         self._archiver.is_unproven = bool(problem)
@@ -203,7 +203,7 @@ class Maintenance:
             self._due = time.monotonic() + interval - age
         is_outgrown = baseline.is_outgrown(stored.offset)
         is_due = time.monotonic() >= self._due or is_outgrown
-        # Wrong rights or a missing scratch server should show now, and not in a day.
+        # Surface missing permissions or a missing server binary right away, not a day later.
         if not (is_due or (is_first and (baseline.proof is None or problem))):
             return POLL_SECONDS
         outcome = self._run_round(is_proof_only=not is_due, is_outgrown=is_outgrown)
@@ -226,12 +226,14 @@ class Maintenance:
             archiver.lease.record_round(outcome.obstacle, time.monotonic() - began)
         after = archiver.stored  # it may have seen the record of the damage already
         is_same_chain = before is not None and after is not None and before.chain == after.chain
-        # Without a proof nothing is pruned, so a fork pays only once it shortens a restore a lot.
-        # With bounded loss the server refuses writes until its snapshot is stored.
+        # Nothing is pruned without a restore test, so a fork is only worthwhile if it makes
+        # restores much faster. With bounded loss, the server refuses writes until its snapshot is
+        # stored.
         is_useful = outcome.proven is not None or is_outgrown
         is_worth_it = outcome.is_damaged or (is_useful and archiver.most_behind == math.inf)
         resyncs = outcome.needs_full_resync and is_worth_it and is_same_chain
-        # Only the archived release writes its snapshots. If that is not installed, the server does.
+        # Snapshots must be written by the backed-up server version. If it is not installed, the
+        # live server writes them.
         is_remedied = resyncs and outcome.proven is not None and not outcome.is_damaged
         for notice in outcome.notices:
             if not (is_remedied and notice is outcome.failed):
@@ -241,7 +243,7 @@ class Maintenance:
         return outcome
 
     def _run_child(self, request: Round) -> Outcome:
-        # A session of its own: Ctrl-C reaches the archiver, which then stops the child.
+        # Use a new session so that Ctrl-C only reaches the archiver, which then stops the child.
         try:
             with subprocess.Popen(
                 CHILD, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
@@ -263,5 +265,5 @@ class Maintenance:
             with suppress(subprocess.TimeoutExpired):
                 return child.communicate(request, timeout=POLL_SECONDS)[0]
             request = None
-        child.terminate()  # it stops its scratch server and removes its files
+        child.terminate()  # the child stops its temporary server and removes its files
         return child.communicate()[0]

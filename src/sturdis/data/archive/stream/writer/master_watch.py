@@ -1,4 +1,4 @@
-"""Notices a failover while the former master is still up, and so still sends its stream."""
+"""Detect a failover while the old master is still up and sending its stream."""
 
 import threading
 import time
@@ -23,7 +23,7 @@ class MasterWatch:
         self._has_changed = False
 
     def has_changed(self) -> bool:
-        """Return the latest answer without waiting, and ask again if that is due."""
+        """Return the latest result without blocking, and start a new lookup if one is due."""
         is_idle = self._asking is None or not self._asking.is_alive()
         if self._find_master is not None and is_idle and time.monotonic() >= self._next:
             self._next = time.monotonic() + EVERY
@@ -32,6 +32,6 @@ class MasterWatch:
         return self._has_changed
 
     def _ask(self, find_master: Callable[[], Address]) -> None:
-        with suppress(SturdisError):  # silent sentinels are no reason to leave a master
+        with suppress(SturdisError):  # keep the current master if the sentinels do not respond
             master = find_master()
             self._has_changed = not self._followed.reaches(master.host, master.port)

@@ -13,7 +13,7 @@ from sturdis.model.facts import Unseen
 
 
 def require_bound(server: Address, max_loss: float) -> None:
-    """Refuse a server that would accept writes for longer than `max_loss` without its archiver.
+    """Check that the server stops accepting writes within `max_loss` of losing its archiver.
 
     Raises:
         UsageError: `usage`.
@@ -63,7 +63,7 @@ def require_bound(server: Address, max_loss: float) -> None:
 def with_recheck(
     notify: Callable[[Notice], None], server: Callable[[], Address], max_loss: float
 ) -> Callable[[Notice], None]:
-    """Return `notify`, extended to warn after a reconnect if the settings are gone."""
+    """Wrap `notify` to warn if the required settings are missing after a reconnect."""
 
     def extended(notice: Notice) -> None:
         notify(notice)

@@ -1,4 +1,4 @@
-"""Merges small segments, and small merged objects once more.
+"""Merge small segments into larger objects, in up to two levels.
 
 One segment a second would be 86,400 objects a day, and every reader lists them all.
 """
@@ -13,7 +13,7 @@ from sturdis.data.archive.stores.store import Store
 from sturdis.errors import ArchiveError
 
 AT_ONCE = 60
-"""Segments that become one object."""
+"""The number of segments merged into one object."""
 
 MOST_BYTES = 4 << 20
 """Merge early at this many compressed bytes. Objects over a quarter of it are not merged."""
@@ -22,10 +22,10 @@ MOST_STREAM_BYTES = 32 << 20
 """Also merge early at this many uncompressed bytes, which some readers hold in memory."""
 
 MOST_UNREMOVED = 20_000
-"""The most merged segments queued for deletion, which the credentials may not allow."""
+"""The maximum size of the deletion queue, which grows if delete permission is missing."""
 
 KEPT_SECONDS = 3600.0
-"""How long merged segments stay: a running restore may still read them."""
+"""How long segments are kept after a merge, since a running restore may still read them."""
 
 
 class Merging:

@@ -19,11 +19,11 @@ from sturdis.model.facts import Unseen
 from sturdis.text.invocation import sturdis
 
 MAX_LAG = 5
-"""Seconds of silence after which a replica is taken to have lost its master."""
+"""The lag in seconds after which a replica is considered disconnected from its master."""
 
 
 class ReplicaChoice:
-    """Returns the replica to follow; it stays the same for as long as it is in sync.
+    """Selects a replica to follow, and keeps it for as long as it stays in sync.
 
     Args:
         find_master: Returns the current master, with the login of all members.

@@ -1,4 +1,4 @@
-"""One replication link of an archiver: its snapshot, and the segments that are cut from it.
+"""Follows one replication connection, and uploads its snapshot and segments.
 
 A segment is a piece of the replication stream that ends after a complete unit: a command, or a
 transaction. A chain is a full resync with the segments after it.
@@ -46,16 +46,18 @@ BUSY_BYTES = 32 << 10
 """A pending segment of this size, about ten jobs, is uploaded after half the usual interval."""
 
 SEGMENT_BYTES = 4 << 20
-"""A segment of this size is uploaded at once; no more is read during a healthy upload."""
+"""Size at which a segment is uploaded immediately.
+
+Reading also pauses at this size while an upload is progressing normally."""
 
 MOST_PENDING = 32 << 20
 """Bytes that are buffered while an upload fails or hangs; beyond that the server buffers them."""
 
 STALLED_SECONDS = 2.0
-"""Time after which an upload is taken to hang."""
+"""Seconds after which an upload is considered stalled."""
 
 SLOW_SECONDS = 15.0
-"""Lag, beyond `every`, at which an upload that has not failed yet is reported."""
+"""An upload is reported as slow once it lags this far behind the upload interval."""
 
 ACK_SECONDS = 1.0
 LOOK_SECONDS = 0.2
@@ -68,7 +70,7 @@ UPLOAD_LOOK_SECONDS = 0.01
 """The read timeout during an upload: a client may be blocked in WAIT."""
 
 RETRY_SECONDS = (1.0, 30.0)
-"""First and longest pause of the backoff."""
+"""Initial and maximum delay between retries."""
 
 LAST_ATTEMPT_SECONDS = 5.0
 """How long the last upload is retried after a stop."""
@@ -80,7 +82,7 @@ class _Upload(Struct):
     name: str
     content: bytes
     after: Position
-    """The end of the archive once it is stored."""
+    """The position that the backup will have reached once this segment is stored."""
     attempt: Future[None]
     stamp: Stamp
     since: float
@@ -90,7 +92,7 @@ class _Upload(Struct):
 
 
 class Session:
-    """One replication link, and the segments that are cut from it."""
+    """A replication connection whose stream is split into segments and uploaded."""
 
     _keys: KeyCount
 
@@ -105,10 +107,10 @@ class Session:
         self._archiver = archiver
         self.position = position
         self.has_begun = False
-        """Whether server and store were both reached."""
+        """Whether both the server and the backup location have been reached."""
         self.went_silent = False
         self.is_overtaken = False
-        """Whether another archiver has already stored a segment under our next segment's name."""
+        """Whether another backup process has already written our next segment."""
         self._uploads = uploads
         self._background = background
         """The executor for merges and listings, which no client waits for."""
@@ -116,22 +118,22 @@ class Session:
         self._upload: _Upload | None = None
         self._cut_at = 0.0
         self._pending_since: float | None = None
-        """When the first write arrived that is in no segment yet."""
+        """Arrival time of the oldest write that is not yet part of a segment."""
         self._heard_at = self._probed_at = self._checked_at = -math.inf
         self._check: Future[None] | None = None
 
     def run(self) -> None:
-        """Follow until the link ends or `stop` is set, and store all that was received."""
+        """Replicate until disconnected or stopped, then upload any remaining data."""
         archiver = self._archiver
-        segments.require_readable(archiver.store)  # or the server might fork for nothing
+        segments.require_readable(archiver.store)  # check first, to avoid a needless fork
         with Primary(archiver.address, self._stop) as server:
             # With --max-loss, the server refuses all writes until the backup attaches. So unless
             # it can evict keys, attaching is never worse than waiting.
             is_bounded = archiver.most_behind < math.inf
             if not (is_bounded and server.info.get("maxmemory_policy") == "noeviction"):
                 server.require_backlog_room()
-            # A predecessor that is still running is connected to this server. If it follows another
-            # server, `succession` gives it time to object.
+            # A previous backup process that is still running is normally connected to this server.
+            # If it replicates from another server, `succession` waits to detect it.
             if archiver.lease.claim() and replies.archivers(server.info):
                 archiver.lease.await_answer(self._stop)
             archiver.lease.require()
@@ -164,7 +166,10 @@ class Session:
                         self._flush(pending)
 
     def _synchronize(self, server: Primary) -> tuple[Position, bool]:
-        """Resume at the end of the archive, or start a chain; return whether it was the latter."""
+        """Resume replication, or start a new backup chain.
+
+        Return the position, and whether a full resync was needed.
+        """
         known = self.position
         answer = server.follow(known.history, known.offset) if known else server.follow("?", -1)
         if isinstance(answer, FullResync):
@@ -192,7 +197,7 @@ class Session:
         stamp = archiver.stamps.next()
         archiver.stamps.record(store, stamp)
         began = stamp.time_ms
-        encryption.adopt_keys(store, layout.MARKER, began)  # the store is known to be ours by now
+        encryption.adopt_keys(store, layout.MARKER, began)  # ownership was verified above
         place = Place(1, answer.offset, began)
         chain = Chain(layout.chain_name(answer.history, began), (place,), ())
         store.create(f"{chain.name}/{layout.BEGUN}", b"")
@@ -217,7 +222,10 @@ class Session:
         )
 
     def _count_increments(self, server: Primary) -> int | UnsetType:
-        """Read `SnapshotRecord.increments`. Only after the snapshot is it an upper bound."""
+        """Read the value for `SnapshotRecord.increments` from the server.
+
+        Call this after the snapshot, or the result is not an upper bound.
+        """
         with suppress(SturdisError), client.Link(self._archiver.address) as link:
             info = client.info(link)
             calls = client.info(link, "commandstats")
@@ -279,7 +287,7 @@ class Session:
         return 0.0 if since is None else now - since
 
     def _stored_offset(self, pending: Pending) -> int:
-        """Return the offset up to which the store lacks no write."""
+        """Return the offset up to which all writes have been backed up."""
         if self._upload is None and not pending.has_data:
             return pending.end
         return self._end.offset
@@ -304,7 +312,7 @@ class Session:
         return size >= SEGMENT_BYTES or pending.is_awaited or time.monotonic() >= due
 
     def _cut(self, pending: Pending) -> None:
-        """Start the upload of all complete units that were received."""
+        """Start uploading all complete commands and transactions received so far."""
         start, stamp = self._end, self._archiver.stamps.next()
         end, db, time_ms = pending.end, pending.db, stamp.time_ms
         body = (wire.select(pending.first_db), pending.take())
@@ -373,7 +381,7 @@ class Session:
         self._archiver.well(Stored(upload.after))
 
     def _poll_check(self, now: float) -> None:
-        """Start the periodic check of the chain, or take its result.
+        """Start the periodic integrity check of the backup chain, or collect its result.
 
         Raises:
             ArchiveError: `archive.damaged`.
@@ -388,10 +396,10 @@ class Session:
             self._archiver.report_shrinkage(shrinkage)
 
     def _flush(self, pending: Pending) -> None:
-        """Store what was received before the link ended: the server may be gone.
+        """Upload the remaining data after a disconnect, since the server may be gone.
 
-        A last segment without writes records that there were none until now, unless the link was
-        silent.
+        A final empty segment records that the server was idle up to this point, unless the
+        connection had stopped responding.
 
         Raises:
             ArchiveError: `archive.store`, when stopped while the store is unreachable.

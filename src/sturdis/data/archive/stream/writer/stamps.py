@@ -1,7 +1,7 @@
-"""Monotonic timestamps for an archiver's objects, and the record of backward clock steps.
+"""Generates monotonic timestamps for backup objects, and records backward clock jumps.
 
-Times never go back, since names sort by them and pruning trusts them. After the clock was set back
-they are therefore ahead of it: docs/decisions/archive.md#clocks.
+Timestamps never decrease, because object names sort by them and pruning relies on them. They
+therefore run ahead of a clock that was set back. See docs/decisions/archive.md#clocks.
 """
 
 import re
@@ -13,13 +13,13 @@ from sturdis.data.archive import layout
 from sturdis.data.archive.stores.store import Store
 
 TOLERANCE_MS = 1000
-"""A smaller step is within the precision of a restore to a time."""
+"""Smaller clock jumps are within the precision of a point-in-time restore."""
 
 _NAME = re.compile(rf"{layout.CLOCK_STEPS}(\d+)-(\d+)")
 
 
 class Stamp(Struct, frozen=True, order=True):
-    """The time of an object, and what the clock read then."""
+    """The timestamp assigned to a backup object, with the actual wall-clock time."""
 
     time_ms: int
     clock_ms: int
@@ -36,21 +36,21 @@ class Stamp(Struct, frozen=True, order=True):
 
 
 class Stamps:
-    """Gives strictly increasing times."""
+    """Generates strictly increasing timestamps."""
 
     def __init__(self) -> None:
         self.last_ms = 0
         self._recorded: Stamp | None = None
-        """The last stamp that was stored, if that was ahead."""
+        """The last recorded timestamp, if it was ahead of the system clock."""
 
     def next(self) -> Stamp:
-        """Return the time of a new object."""
+        """Return the timestamp for a new backup object."""
         now_ms = clock.now_ms()
         self.last_ms = max(self.last_ms + 1, now_ms)
         return Stamp(self.last_ms, now_ms)
 
     def record(self, store: Store, stamp: Stamp) -> None:
-        """Store the step of the clock before a stamp, if there was one; call it for each object.
+        """Record any backward clock jump before `stamp`. Call this for every object.
 
         Raises:
             ArchiveError: `archive.store`.
@@ -62,7 +62,7 @@ class Stamps:
 
 
 def steps(store: Store) -> list[Stamp]:
-    """Return the first stamp after each time that the clock was set back, the oldest first.
+    """Return the first timestamp after each backward clock jump, oldest first.
 
     Raises:
         ArchiveError: `archive.store`.

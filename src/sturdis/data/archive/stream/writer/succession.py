@@ -1,4 +1,6 @@
-"""Decides which server may start the next chain: docs/decisions/archive.md#one-server.
+"""Decides which server may start the next backup chain.
+
+See docs/decisions/archive.md#one-server.
 
 A chain is a full resync with the segments of the replication stream after it. Its end marker is an
 empty segment that takes the next segment's name, so that nobody can extend the chain.
@@ -21,21 +23,21 @@ from sturdis.model.commands import PLAIN
 
 
 class Successor(Struct, frozen=True):
-    """A server that is to be archived, with the evidence that it was archived there before."""
+    """A server to back up, with the details that tie it to an existing backup."""
 
     address: str
     histories: tuple[str, ...]
     """Its current and previous replication IDs."""
     known: str = ""
-    """The chain that it is known to have written last."""
+    """The last backup chain that this server is known to have written."""
     claimed: str = ""
-    """The last chain of the server that it is said to replace."""
+    """The last backup chain of the server that this one claims to replace."""
     ended: Position | None = None
-    """The position after the end marker of an earlier attempt, so that it is written once."""
+    """The position after an end marker from an earlier attempt, to avoid a duplicate."""
 
 
 def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
-    """Return the position to resume from; None if a full resync is needed.
+    """Return the position to resume from, or None if a full resync is needed.
 
     Raises:
         ArchiveError: `archive.store`.
@@ -43,7 +45,7 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
     if not chains or chains[-1].missing():
         return None
     chain, chain_end = chains[-1], None
-    with suppress_codes("archive.damaged"):  # a new chain follows, and this one stays
+    with suppress_codes("archive.damaged"):  # keep the damaged chain and start a new one
         chain_end = segments.end_of(store, chain)
     if chain_end is None:
         return None
@@ -57,10 +59,10 @@ def position_at_end(store: Store, chains: tuple[Chain, ...]) -> Position | None:
 def end_last(
     store: Store, server: Successor, stop: Event, confirm: Callable[[], None] = lambda: None
 ) -> Position | None:
-    """Write an end marker, so that no other archiver extends the last chain.
+    """Write an end marker so that no other backup process can extend the last chain.
 
-    Return the position after it; None if there is no chain that could be extended. `confirm` is
-    called last before anything is written, and raises to cancel.
+    Return the position after the marker, or None if there is no chain to close. `confirm` is called
+    just before writing, and can cancel by raising an exception.
 
     Raises:
         ArchiveError: `archive.other_writer`: another server or archiver writes there.
@@ -76,7 +78,7 @@ def end_last(
 
 
 def require_alone(store: Store, chain: Chain, before: frozenset[str]) -> None:
-    """Refuse to complete a chain if another archiver has completed one meanwhile.
+    """Raise an error if another backup process has created a chain in the meantime.
 
     Raises:
         ArchiveError: `archive.other_writer`.
@@ -104,7 +106,7 @@ def _require_same(
 
 
 def require_silent(store: Store, stop: Event) -> None:
-    """Refuse an archive that another archiver is writing to.
+    """Raise an error if another process is writing to the backup.
 
     Raises:
         ArchiveError: `archive.other_writer`.
